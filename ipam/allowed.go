@@ -4,10 +4,29 @@ import (
 	"encoding/binary"
 	"fmt"
 	"net"
+	"net/netip"
 	"slices"
 	"strconv"
 	"strings"
 )
+
+// ParseAllowedAddresses parses the key allowedAddresses: addresses such as 192.0.2.250, and prefixes such as 10.8.0.0/16.
+// field is the path of the list. Errors are *FieldError.
+func ParseAllowedAddresses(field string, texts []string) ([]netip.Prefix, error) {
+	var out []netip.Prefix
+	for i, text := range texts {
+		p, err := netip.ParsePrefix(text)
+		if addr, addrErr := loadAddr(field, text); addrErr == nil {
+			p, err = addr.Prefix(addr.BitLen())
+		}
+		if err != nil {
+			return nil, FieldErrorf(fmt.Sprintf("%s[%d]", field, i),
+				"%q is neither an address such as 192.0.2.250 nor a prefix such as 10.8.0.0/16", text)
+		}
+		out = append(out, p.Masked())
+	}
+	return out, nil
+}
 
 // MACRange is the set of unicast MACs whose first Bits bits are those of MAC. The other bits of MAC are zero.
 type MACRange struct {

@@ -247,7 +247,7 @@ spec:
                   type: boolean
                   description: "Pods can send only with their own addresses, and network policies apply: NetworkPolicy on the primary network of pods, else MultiNetworkPolicy."
                 allowedAddresses:
-                  description: "With guard: prefixes of further addresses that pods may use, such as the virtual address of keepalived."
+                  description: "With guard: further addresses and prefixes that pods may use, such as the virtual address of keepalived."
                   type: array
                   items: {type: string}
                 acceptRA:

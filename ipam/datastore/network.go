@@ -45,7 +45,7 @@ type NetworkSpec struct {
 	Services []string `json:"services,omitempty"`
 	// Guard: eBPF programs check what pods send, and enforce network policies.
 	Guard bool `json:"guard,omitempty"`
-	// AllowedAddresses are prefixes of addresses that pods may use besides their own; only with Guard.
+	// AllowedAddresses are addresses and prefixes that pods may use besides their own; only with Guard.
 	AllowedAddresses []string `json:"allowedAddresses,omitempty"`
 	// AcceptRA: pods take addresses and routes from router advertisements; only with MACVLAN, and IPVLAN in mode l2.
 	AcceptRA bool `json:"acceptRA,omitempty"`
@@ -126,7 +126,7 @@ func (s NetworkSpec) Validate() error {
 	case s.ViaRouters && s.Type != HostGW:
 		return ipam.FieldErrorf("network.viaRouters", "is not allowed with type %q; remove the key", s.Type)
 	}
-	if _, err := ipam.ParsePrefixes("network.allowedAddresses", s.AllowedAddresses); err != nil {
+	if _, err := ipam.ParseAllowedAddresses("network.allowedAddresses", s.AllowedAddresses); err != nil {
 		return err
 	}
 	_, err := ipam.ParsePrefixes("network.services", s.Services)
