@@ -221,6 +221,10 @@ spec:
                   message: "guard needs the mode bridge, private or vepa of macvlan, or l2 of ipvlan"
                 - rule: "!has(self.services) || size(self.services) == 0 || has(self.guard) && self.guard || !has(self.mode) || self.mode in ['bridge', 'l2', 'l3', 'l3s']"
                   message: "with macvlan, services need the mode bridge, or guard: true"
+                - rule: "!has(self.allowedMACs) || size(self.allowedMACs) == 0 || has(self.guard) && self.guard && self.type in ['macvlan', 'segment']"
+                  message: "allowedMACs needs guard: true, and the type macvlan or segment"
+                - rule: "!has(self.allowedEtherTypes) || size(self.allowedEtherTypes) == 0 || has(self.guard) && self.guard && self.type in ['macvlan', 'segment']"
+                  message: "allowedEtherTypes needs guard: true, and the type macvlan or segment"
               properties:
                 tenant: {type: string, description: That of the pool.}
                 pool: {type: string, description: Name of the IPPool; not needed for a segment.}
@@ -250,6 +254,15 @@ spec:
                   description: "With guard: further addresses and prefixes that pods may use, such as the virtual address of keepalived."
                   type: array
                   items: {type: string}
+                allowedMACs:
+                  description: "With guard, on macvlan and segment: further MAC addresses that pods may use, and prefixes such as 52:54:00:00:00:00/24."
+                  type: array
+                  items: {type: string}
+                allowedEtherTypes:
+                  description: 'With guard, on macvlan and segment: protocols that pods may use besides ARP, IPv4 and IPv6, such as "0x88cc" for LLDP.'
+                  type: array
+                  maxItems: 8
+                  items: {type: string, pattern: "^0[xX][0-9a-fA-F]{3,4}$"}
                 acceptRA:
                   type: boolean
                   description: "With macvlan, and ipvlan in mode l2: pods also take addresses and routes from router advertisements; with guard, only routes."

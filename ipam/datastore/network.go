@@ -47,6 +47,10 @@ type NetworkSpec struct {
 	Guard bool `json:"guard,omitempty"`
 	// AllowedAddresses are addresses and prefixes that pods may use besides their own; only with Guard.
 	AllowedAddresses []string `json:"allowedAddresses,omitempty"`
+	// AllowedMACs are MACs and prefixes of MACs that pods may use besides their own, and AllowedEtherTypes protocols
+	// besides ARP, IPv4 and IPv6; only with Guard, and MACVLAN or Segment.
+	AllowedMACs       []string `json:"allowedMACs,omitempty"`
+	AllowedEtherTypes []string `json:"allowedEtherTypes,omitempty"`
 	// AcceptRA: pods take addresses and routes from router advertisements; only with MACVLAN, and IPVLAN in mode l2.
 	AcceptRA bool `json:"acceptRA,omitempty"`
 	// Namespaces of Kubernetes whose pods may use the network by annotation; "*" is all of them.
@@ -101,8 +105,6 @@ func (s NetworkSpec) Validate() error {
 		return ipam.FieldErrorf("network.services", "needs mode bridge or guard, and the mode is %s", s.Mode)
 	case !s.attaches() && len(s.Services) > 0:
 		return ipam.FieldErrorf("network.services", "is not allowed with type %q; remove the key", s.Type)
-	case len(s.AllowedAddresses) > 0 && !s.Guard:
-		return ipam.FieldErrorf("network.allowedAddresses", "needs guard; without it, pods may use any address")
 	case s.AcceptRA && (!s.attaches() || s.Mode == "l3" || s.Mode == "l3s"):
 		return ipam.FieldErrorf("network.acceptRA", "needs type macvlan, or ipvlan in mode l2; remove the key")
 	case s.VLAN < 0 || s.VLAN > 4094:
@@ -126,10 +128,35 @@ func (s NetworkSpec) Validate() error {
 	case s.ViaRouters && s.Type != HostGW:
 		return ipam.FieldErrorf("network.viaRouters", "is not allowed with type %q; remove the key", s.Type)
 	}
-	if _, err := ipam.ParseAllowedAddresses("network.allowedAddresses", s.AllowedAddresses); err != nil {
+	if err := s.validateAllowed(); err != nil {
 		return err
 	}
 	_, err := ipam.ParsePrefixes("network.services", s.Services)
+	return err
+}
+
+// validateAllowed checks the keys that make exceptions to guard.
+func (s NetworkSpec) validateAllowed() error {
+	isMACVLAN := s.Type == MACVLAN || s.Type == Segment // pods are attached to a segment by macvlan
+	switch {
+	case len(s.AllowedAddresses) > 0 && !s.Guard:
+		return ipam.FieldErrorf("network.allowedAddresses", "needs guard; without it, pods may use any address")
+	case len(s.AllowedMACs) > 0 && !isMACVLAN:
+		return ipam.FieldErrorf("network.allowedMACs", "needs type macvlan or segment; remove the key")
+	case len(s.AllowedMACs) > 0 && !s.Guard:
+		return ipam.FieldErrorf("network.allowedMACs", "needs guard; set it, or remove the key")
+	case len(s.AllowedEtherTypes) > 0 && !isMACVLAN:
+		return ipam.FieldErrorf("network.allowedEtherTypes", "needs type macvlan or segment; remove the key")
+	case len(s.AllowedEtherTypes) > 0 && !s.Guard:
+		return ipam.FieldErrorf("network.allowedEtherTypes", "needs guard; without it, pods may use any protocol")
+	}
+	if _, err := ipam.ParseAllowedAddresses("network.allowedAddresses", s.AllowedAddresses); err != nil {
+		return err
+	}
+	if _, err := ipam.ParseMACRanges("network.allowedMACs", s.AllowedMACs); err != nil {
+		return err
+	}
+	_, err := ipam.ParseEtherTypes("network.allowedEtherTypes", s.AllowedEtherTypes)
 	return err
 }
 

@@ -146,3 +146,15 @@ func TestPrimaryConf(t *testing.T) {
 		}
 	}
 }
+
+// TestGuardConf: the exceptions to guard reach the plugin.
+func TestGuardConf(t *testing.T) {
+	t.Parallel()
+	for _, kind := range []string{datastore.MACVLAN, datastore.Segment} {
+		link := linkConf(datastore.Network{NetworkSpec: datastore.NetworkSpec{Type: kind, Guard: true,
+			AllowedMACs: []string{"52:54:00:00:00:00/24"}, AllowedEtherTypes: []string{"0x88cc"}}})
+		if got, want := fmt.Sprint(link["allowedMACs"], link["allowedEtherTypes"]), "[52:54:00:00:00:00/24] [0x88cc]"; got != want {
+			t.Errorf("%s: allowedMACs and allowedEtherTypes are %s, want %s", kind, got, want)
+		}
+	}
+}

@@ -206,4 +206,10 @@ func setGuard(link object, n datastore.Network) {
 	if len(n.AllowedAddresses) > 0 {
 		link["allowedAddresses"] = n.AllowedAddresses
 	}
+	if len(n.AllowedMACs) > 0 {
+		link["allowedMACs"] = n.AllowedMACs
+	}
+	if len(n.AllowedEtherTypes) > 0 {
+		link["allowedEtherTypes"] = n.AllowedEtherTypes
+	}
 }
