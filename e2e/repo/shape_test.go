@@ -109,6 +109,22 @@ func TestMarks(t *testing.T) {
 	atLeast(t, "files", judged, 40)
 }
 
+// A new reader finds the demo and the tests without scrolling.
+func TestFirstScreen(t *testing.T) {
+	const lines = 25
+	var screen string
+	files(t, func(name string, text []byte) {
+		if name == "README.md" {
+			screen = strings.Join(strings.Split(string(text), "\n")[:lines], "\n")
+		}
+	})
+	for _, command := range []string{"make demo", "make test"} {
+		if !strings.Contains(screen, "\n"+command) {
+			t.Errorf("the first %d lines of README.md do not have the command %q", lines, command)
+		}
+	}
+}
+
 // The CI pipeline runs the command that the README documents.
 func TestIntegrationRunsTheReadmesCommand(t *testing.T) {
 	texts := make(map[string]string)
