@@ -158,3 +158,15 @@ func TestAlertJobs(t *testing.T) {
 		}
 	}
 }
+
+// A full flow table drops connections that the policies allow. TestOperations of e2e checks that the agent has this metric.
+func TestFlowTableAlert(t *testing.T) {
+	const metric = `underlay_guard_dropped_packets_total{reason="flow table full"}`
+	found := false
+	files(t, func(name string, text []byte) {
+		found = found || name == "conf/kubernetes/chart/files/alerts.yaml" && strings.Contains(string(text), metric)
+	})
+	if !found {
+		t.Errorf("no alert uses %s", metric)
+	}
+}

@@ -64,6 +64,12 @@ groups:
         annotations:
           summary: Another machine uses the address of a container of {{ $labels.instance }}.
           action: "`underlayctl event list` names its MAC address."
+      - alert: UnderlayFlowTableFull
+        expr: increase(underlay_guard_dropped_packets_total{reason="flow table full"}[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: The flow table of guard on {{ $labels.instance }} is nearly full, so the containers with the most connections get no new ones. Established connections are not affected.
+          action: "`underlayctl guard show CONTAINER` shows whether the packets of a container are dropped. Restart it if it leaks connections. Otherwise move it to a host with more memory, which has a larger table."
       - alert: UnderlayCollectionSkipped
         expr: increase(underlay_gc_skipped_total[30m]) > 20
         labels: {severity: warning}
