@@ -496,7 +496,7 @@ spec:
                           key: {type: string}, operator: {type: string, enum: [In, NotIn, Exists, DoesNotExist]}, values: {type: array, items: {type: string}}}}}}},
                         ipBlock: {type: object, required: [cidr], properties: {cidr: {type: string}, except: {type: array, items: {type: string}}}}}}}
                       ports: {type: array, items: {type: object, properties: {
-                        protocol: {type: string, enum: [TCP, UDP, SCTP]}, port: {x-kubernetes-int-or-string: true}, endPort: {type: integer}}}}
+                        protocol: {type: string, enum: [TCP, UDP, SCTP, ICMP]}, port: {x-kubernetes-int-or-string: true}, endPort: {type: integer}}}}
                 egress:
                   type: array
                   items:
@@ -512,7 +512,7 @@ spec:
                           key: {type: string}, operator: {type: string, enum: [In, NotIn, Exists, DoesNotExist]}, values: {type: array, items: {type: string}}}}}}},
                         ipBlock: {type: object, required: [cidr], properties: {cidr: {type: string}, except: {type: array, items: {type: string}}}}}}}
                       ports: {type: array, items: {type: object, properties: {
-                        protocol: {type: string, enum: [TCP, UDP, SCTP]}, port: {x-kubernetes-int-or-string: true}, endPort: {type: integer}}}}
+                        protocol: {type: string, enum: [TCP, UDP, SCTP, ICMP]}, port: {x-kubernetes-int-or-string: true}, endPort: {type: integer}}}}
 ---
 # Source: underlay/templates/networkattachmentdefinitions.yaml
 # The resource of the Network Plumbing Working Group. Multus brings it, too.

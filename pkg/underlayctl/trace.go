@@ -62,7 +62,7 @@ does not arrive, or takes another path.`,
 			return nil
 		},
 	}
-	c.Flags().Var(&port, "port", "destination port, such as tcp/5432, that network policies have to allow")
+	c.Flags().Var(&port, "port", "destination port, such as tcp/5432, that network policies have to allow; icmp for a ping")
 	return c
 }
 

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"net/netip"
 	"slices"
 	"strconv"
 	"strings"
@@ -30,7 +31,7 @@ type tracePolicy struct {
 	awaited bool
 }
 
-// tracePort is a destination port; the zero value is any.
+// tracePort is a destination port, or a ping; the zero value is any.
 type tracePort struct {
 	protocol uint8
 	number   uint16
@@ -40,10 +41,14 @@ var traceProtocols = map[string]uint8{"tcp": unix.IPPROTO_TCP, "udp": unix.IPPRO
 
 // Set implements pflag.Value.
 func (p *tracePort) Set(text string) error {
+	if text == "icmp" {
+		*p = tracePort{protocol: unix.IPPROTO_ICMP}
+		return nil
+	}
 	protocol, number, _ := strings.Cut(text, "/")
 	n, err := strconv.ParseUint(number, 10, 16)
 	if p.protocol = traceProtocols[protocol]; p.protocol == 0 || err != nil || n == 0 {
-		return errors.New("has to be a protocol and a port, such as tcp/5432")
+		return errors.New("has to be a protocol and a port, such as tcp/5432, or icmp for a ping")
 	}
 	p.number = uint16(n)
 	return nil
@@ -54,12 +59,27 @@ func (p *tracePort) Type() string { return "protocol/port" }
 
 // String implements pflag.Value.
 func (p *tracePort) String() string {
+	if p.protocol == unix.IPPROTO_ICMP {
+		return "icmp"
+	}
 	for name, protocol := range traceProtocols {
 		if protocol == p.protocol {
 			return fmt.Sprintf("%s/%d", name, p.number)
 		}
 	}
 	return ""
+}
+
+// icmpOf returns the protocol of a ping to an address.
+func icmpOf(addr netip.Addr) uint8 {
+	if addr.Is4() {
+		return unix.IPPROTO_ICMP
+	}
+	return unix.IPPROTO_ICMPV6
+}
+
+func isICMP(protocol uint8) bool {
+	return protocol == unix.IPPROTO_ICMP || protocol == unix.IPPROTO_ICMPV6
 }
 
 func (p tracePort) matches(r guard.Rule) bool {
@@ -145,9 +165,16 @@ func (t *packetTrace) checkPolicy(f traceFacts, egress bool) bool {
 		t.fail("%s is cut off from the network until the agent has written its network policies; see: underlayctl status", e)
 		return false
 	}
+	port := f.port
+	if isICMP(port.protocol) {
+		port.protocol = icmpOf(other.addr)
+	}
 	var allowed []string
 	for _, r := range p.rules {
-		if r.Protocol == 0 || f.port.protocol != 0 && f.port.matches(r) {
+		if isICMP(r.Protocol) && r.Protocol != icmpOf(other.addr) {
+			continue // it is for the other address family
+		}
+		if port.matches(r) {
 			return true
 		}
 		allowed = append(allowed, describePorts(r))

@@ -185,6 +185,8 @@ func TestTracePolicy(t *testing.T) {
 	}
 	web, db := guardedOn("web", "192.0.2.10/24", "bridge"), guardedOn("db", "192.0.2.11/24", "bridge")
 	sql, high := guard.Rule{Protocol: 6, Port: 5432, PortBits: 16}, guard.Rule{Protocol: 17, Port: 0x8000, PortBits: 1}
+	ping, ping6 := guard.Rule{Protocol: 1}, guard.Rule{Protocol: 58}
+	web6, db6 := guardedOn("web", "2001:db8::10/64", "bridge"), guardedOn("db", "2001:db8::11/64", "bridge")
 	one, two := []string{"default/db"}, []string{"default/all", "default/db"}
 	waiting := isolatedBy(db, nil)
 	waiting.policy.awaited = true
@@ -199,6 +201,10 @@ func TestTracePolicy(t *testing.T) {
 		{"another protocol", web, isolatedBy(db, one, sql), "udp/5432", "!container db, eth0 of network n is isolated by default/db; allowed from 192.0.2.10: tcp 5432"},
 		{"the port", web, isolatedBy(db, one, sql), "tcp/5432", "container db, eth0 of network n has 192.0.2.11, on eth1, too"},
 		{"a range", web, isolatedBy(db, one, high), "udp/40000", "container db, eth0 of network n has 192.0.2.11, on eth1, too"},
+		{"a ping", web, isolatedBy(db, one, sql, ping, ping6), "icmp", "container db, eth0 of network n has 192.0.2.11, on eth1, too"},
+		{"a ping by IPv6", web6, isolatedBy(db6, one, sql, ping6), "icmp", "container db, eth0 of network n has 2001:db8::11, on eth1, too"},
+		{"no ping", web, isolatedBy(db, one, sql, ping6), "icmp", "!container db, eth0 of network n is isolated by default/db; allowed from 192.0.2.10: tcp 5432"},
+		{"only a ping", web, isolatedBy(db, one, ping, ping6), "tcp/80", "!container db, eth0 of network n is isolated by default/db; allowed from 192.0.2.10: " + describePorts(ping)},
 		{"any port", web, isolatedBy(db, one, sql), "", "note: container db, eth0 of network n is isolated by default/db; allowed from 192.0.2.10: tcp 5432"},
 		{"everything is allowed", web, isolatedBy(db, one, guard.Rule{}), "tcp/80", "container db, eth0 of network n has 192.0.2.11, on eth1, too"},
 		{"egress", isolatedBy(web, one), db, "", "!container web, eth0 of network n is isolated by default/db; allowed to 192.0.2.11: nothing"},

@@ -78,7 +78,9 @@ var (
 		if rapid.Bool().Draw(t, "has protocol") {
 			p.Protocol = new(protocolNames.Draw(t, "protocol"))
 		}
-		switch rapid.IntRange(0, 3).Draw(t, "port") {
+		switch rapid.IntRange(0, 4).Draw(t, "port") {
+		case 4:
+			p.Protocol = new(icmp)
 		case 0:
 			p.Port = new(intstr.FromString(portNames.Draw(t, "name")))
 		case 1:

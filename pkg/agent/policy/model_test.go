@@ -100,8 +100,12 @@ func (t *tables) allows(f flow) bool {
 	if !ok || f.egress && !e.Egress || !f.egress && !e.Ingress {
 		return true
 	}
+	protocol := ipProtocols[f.protocol]
+	if f.protocol == icmp && f.remote.Is6() {
+		protocol = 58
+	}
 	matches := func(identity uint32) bool {
-		return t.rules.longest(ruleKey(e.Policy, identity, f.egress, ipProtocols[f.protocol], uint16(f.port)))
+		return t.rules.longest(ruleKey(e.Policy, identity, f.egress, protocol, uint16(f.port)))
 	}
 	addr := f.remote.As16()
 	return matches(0) || matches(t.identities.longest(addr[:]))

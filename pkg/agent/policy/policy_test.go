@@ -116,6 +116,8 @@ func TestSemantics(t *testing.T) {
 			[]string{"client > web:80/TCP", "internet > web:53/UDP", "internet6 > web6:7/SCTP", "lan > web"}, nil},
 		{"empty from and ports allow everything", []string{`{podSelector: {}, ingress: [{from: [], ports: []}]}`},
 			[]string{"client > web:80/TCP", "internet > web"}, nil},
+		{"ICMP beside a port", []string{`{podSelector: {}, ingress: [{from: [{namespaceSelector: {}}], ports: [{port: 80}, {protocol: ICMP}]}]}`},
+			[]string{"client > web:80/TCP", "client > web", "client6 > web6"}, []string{"client > web:81/TCP", "client > web:80/UDP", "internet > web"}},
 		{"policies are additive", []string{`{podSelector: {}}`, `{podSelector: {}, ingress: [{ports: [{port: 80}]}]}`, `{podSelector: {matchLabels: {app: db}}, ingress: [{ports: [{port: 81}]}]}`},
 			[]string{"client > web:80/TCP", "client > db:80/TCP", "client > db:81/TCP"}, []string{"client > web:81/TCP", "client > db:82/TCP"}},
 
@@ -311,7 +313,8 @@ func TestInvalid(t *testing.T) {
 		{`{` + selector + `, ingress: [{}, {ports: [{endPort: 80}]}]}`, "spec.ingress[1].ports[0].endPort"},
 		{`{` + selector + `, ingress: [{}, {ports: [{port: 0}]}]}`, "spec.ingress[1].ports[0].port"},
 		{`{` + selector + `, ingress: [{}, {ports: [{port: "80"}]}]}`, "spec.ingress[1].ports[0].port"},
-		{`{` + selector + `, ingress: [{}, {ports: [{protocol: ICMP}]}]}`, "spec.ingress[1].ports[0].protocol"},
+		{`{` + selector + `, ingress: [{}, {ports: [{protocol: GRE}]}]}`, "spec.ingress[1].ports[0].protocol"},
+		{`{` + selector + `, ingress: [{}, {ports: [{protocol: ICMP, port: 8}]}]}`, "spec.ingress[1].ports[0]"},
 		{`{` + selector + `, policyTypes: [Ingress], ingress: [{}], egress: [{to: [{}]}]}`, "spec.egress[0].to[0]"},
 		{`{` + selector + `, policyTypes: [ingress], ingress: [{}]}`, "spec.policyTypes[0]"},
 		{`{podSelector: {matchExpressions: [{key: app, operator: Equals, values: [web]}]}, ingress: [{}]}`, "spec.podSelector"},
@@ -325,6 +328,31 @@ func TestInvalid(t *testing.T) {
 		if connect(t, in, "client > web:80/TCP", allows) || !connect(t, in, "client > web:443/TCP", allows) {
 			t.Errorf("%s: the endpoint is %+v, with rules %v", tt.policy, out.Endpoints[in.Pods[0].Name], out.Rules)
 		}
+	}
+}
+
+// TestICMPAnnotation: the rules of the named directions also allow ICMP, with their own peers.
+func TestICMPAnnotation(t *testing.T) {
+	t.Parallel()
+	const office = `[{namespaceSelector: {matchLabels: {team: blue}}}], ports: [{port: 80}]`
+	in := testInput(t, `{podSelector: {}, ingress: [{from: `+office+`}], egress: [{to: `+office+`}]}`)
+	for value, want := range map[string][]string{
+		"":                nil,
+		"ingress":         {"client > web", "client6 > web6"},
+		"egress":          {"web > client"},
+		"Ingress, Egress": {"client > web", "client6 > web6", "web > client"},
+	} {
+		in.Policies[0].Annotations = map[string]string{ICMPAnnotation: value}
+		out, errs := new(Compiler).Compile(in)
+		all := []string{"client > web", "client6 > web6", "web > client", "internet > web", "web > internet", "client > web:81/TCP"}
+		got := slices.DeleteFunc(all, func(text string) bool { return !connect(t, in, text, newTables(out).allows) })
+		if !slices.Equal(got, want) || len(errs) > 0 {
+			t.Errorf("%q allows %q, want %q; errors: %v", value, got, want, errs)
+		}
+	}
+	in.Policies[0].Annotations[ICMPAnnotation] = "true"
+	if errs := Validate(in.Policies[0]); len(errs) != 1 || errs[0].Field != "metadata.annotations["+ICMPAnnotation+"]" {
+		t.Errorf("with a value that is no direction, the errors are %v", errs)
 	}
 }
 

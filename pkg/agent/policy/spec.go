@@ -6,6 +6,7 @@ import (
 	"math/bits"
 	"net/netip"
 	"slices"
+	"strings"
 
 	"golang.org/x/sys/unix"
 	corev1 "k8s.io/api/core/v1"
@@ -75,6 +76,12 @@ var protocols = map[corev1.Protocol]uint8{
 	corev1.ProtocolSCTP: unix.IPPROTO_SCTP,
 }
 
+// ProtocolICMP is a protocol in the ports of a rule that Kubernetes does not have. It allows ICMP and ICMPv6.
+const ProtocolICMP corev1.Protocol = "ICMP"
+
+// icmpPorts returns what ProtocolICMP allows.
+func icmpPorts() []port { return []port{portOf(unix.IPPROTO_ICMP), portOf(unix.IPPROTO_ICMPV6)} }
+
 // portNumbers returns the first ports of a pod that have this name. Containers of a pod may use the same name.
 func portNumbers(pod *Pod, name string, protocol uint8) (numbers []uint16) {
 	for _, p := range pod.Ports {
@@ -118,13 +125,14 @@ func parseSpec(policy *networkingv1.NetworkPolicy, networks []string, known peer
 		s.pods = labels.Everything() // The policy may be meant for any pod of the namespace.
 	}
 	p.directions(path.Child("policyTypes"), policy.Spec, s)
+	icmpIngress, icmpEgress := p.icmpDirections(policy.Annotations[ICMPAnnotation])
 	for i, r := range policy.Spec.Ingress {
 		at := path.Child("ingress").Index(i)
-		s.add(s.ingress, false, p.peerList(at.Child("from"), r.From), p.ports(at.Child("ports"), r.Ports), known)
+		s.add(s.ingress, false, p.peerList(at.Child("from"), r.From), p.ports(at.Child("ports"), r.Ports, icmpIngress), known)
 	}
 	for i, r := range policy.Spec.Egress {
 		at := path.Child("egress").Index(i)
-		peers, ports := p.peerList(at.Child("to"), r.To), p.ports(at.Child("ports"), r.Ports)
+		peers, ports := p.peerList(at.Child("to"), r.To), p.ports(at.Child("ports"), r.Ports, icmpEgress)
 		for _, port := range ports {
 			if port.name != "" {
 				p.selectors += len(peers)
@@ -190,6 +198,22 @@ func (p *parser) directions(path *field.Path, from networkingv1.NetworkPolicySpe
 	}
 }
 
+// icmpDirections parses the value of ICMPAnnotation.
+func (p *parser) icmpDirections(value string) (ingress, egress bool) {
+	for _, direction := range splitList(value) {
+		switch strings.ToLower(direction) {
+		case "ingress":
+			ingress = true
+		case "egress":
+			egress = true
+		default:
+			path := field.NewPath("metadata", "annotations").Key(ICMPAnnotation)
+			p.errs = append(p.errs, field.NotSupported(path, direction, []string{"ingress", "egress"}))
+		}
+	}
+	return ingress, egress
+}
+
 // selector returns nil if the selector is invalid.
 func (p *parser) selector(path *field.Path, s *metav1.LabelSelector) labels.Selector {
 	selector, err := metav1.LabelSelectorAsSelector(s)
@@ -200,12 +224,15 @@ func (p *parser) selector(path *field.Path, s *metav1.LabelSelector) labels.Sele
 	return selector
 }
 
-// ports returns all ports if the list is empty.
-func (p *parser) ports(path *field.Path, list []networkingv1.NetworkPolicyPort) []port {
+// ports returns all ports if the list is empty. withICMP adds ICMP to the list.
+func (p *parser) ports(path *field.Path, list []networkingv1.NetworkPolicyPort, withICMP bool) []port {
 	if len(list) == 0 {
 		return []port{{}}
 	}
 	var ports []port
+	if withICMP {
+		ports = icmpPorts()
+	}
 	for i, from := range list {
 		ports = append(ports, p.port(path.Index(i), from)...)
 	}
@@ -213,11 +240,17 @@ func (p *parser) ports(path *field.Path, list []networkingv1.NetworkPolicyPort) 
 }
 
 func (p *parser) port(path *field.Path, from networkingv1.NetworkPolicyPort) []port {
+	if from.Protocol != nil && *from.Protocol == ProtocolICMP {
+		if from.Port != nil || from.EndPort != nil {
+			p.errs = append(p.errs, field.Forbidden(path, "ICMP has no ports; remove port and endPort"))
+		}
+		return icmpPorts()
+	}
 	protocol := uint8(unix.IPPROTO_TCP)
 	if from.Protocol != nil {
 		var ok bool
 		if protocol, ok = protocols[*from.Protocol]; !ok || *from.Protocol == "" {
-			p.errs = append(p.errs, field.NotSupported(path.Child("protocol"), *from.Protocol, []corev1.Protocol{corev1.ProtocolTCP, corev1.ProtocolUDP, corev1.ProtocolSCTP}))
+			p.errs = append(p.errs, field.NotSupported(path.Child("protocol"), *from.Protocol, []corev1.Protocol{corev1.ProtocolTCP, corev1.ProtocolUDP, corev1.ProtocolSCTP, ProtocolICMP}))
 		}
 	}
 	switch {

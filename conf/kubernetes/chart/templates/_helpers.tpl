@@ -23,5 +23,5 @@
   ipBlock: {type: object, required: [cidr], properties: {cidr: {type: string}, except: {type: array, items: {type: string}}}}}}}
 {{- end }}
 {{- define "underlay.ports" }}{type: array, items: {type: object, properties: {
-  protocol: {type: string, enum: [TCP, UDP, SCTP]}, port: {x-kubernetes-int-or-string: true}, endPort: {type: integer}}}}
+  protocol: {type: string, enum: [TCP, UDP, SCTP, ICMP]}, port: {x-kubernetes-int-or-string: true}, endPort: {type: integer}}}}
 {{- end }}
