@@ -164,6 +164,11 @@ func flows(in Input, visit func(flow)) {
 	for _, service := range in.Services {
 		remotes = append(remotes, service.Addresses...)
 	}
+	flowsWith(in, remotes, visit)
+}
+
+// flowsWith calls visit for flows between each local pod and some addresses.
+func flowsWith(in Input, remotes []netip.Addr, visit func(flow)) {
 	for i := range in.Pods {
 		if !in.Pods[i].Local {
 			continue
@@ -209,6 +214,49 @@ func TestGenerated(t *testing.T) {
 	})
 	if allowed < 1000 || denied < 1000 || services < 20 {
 		t.Errorf("%d flows of isolated pods were allowed, %d only by their Service, and %d denied: the generated policies test too little", allowed, services, denied)
+	}
+}
+
+// TestUnselected: with the identities of Unselected, the tables decide about the addresses of a local pod as the
+// specification does without this pod.
+func TestUnselected(t *testing.T) {
+	t.Parallel()
+	lost, kept := 0, 0
+	rapid.Check(t, func(t *rapid.T) {
+		in := anyInput.Draw(t, "input")
+		out, _ := new(Compiler).Compile(in)
+		before, entries := newTables(out), 0
+		for i, pod := range in.Pods {
+			if !pod.Local || pod.HostNetwork {
+				continue
+			}
+			after, rest := out, in
+			after.Identities, rest.Pods = maps.Clone(out.Identities), slices.Delete(slices.Clone(in.Pods), i, i+1)
+			for _, addr := range pod.Addresses {
+				prefix := netip.PrefixFrom(addr, addr.BitLen())
+				if _, ok := out.Identities[prefix]; ok {
+					entries++
+					after.Identities[prefix] = out.Unselected[addr]
+				}
+			}
+			got := newTables(after)
+			flowsWith(rest, pod.Addresses, func(f flow) {
+				switch want := (specification{rest}).allowsAddress(f); {
+				case got.allows(f) != want:
+					t.Fatalf("%s %s, egress %t, %s %d: allowed is %t, want %t", f.pod.Name, f.remote, f.egress, f.protocol, f.port, !want, want)
+				case !want && before.allows(f):
+					lost++
+				case want && out.Unselected[f.remote] != 0:
+					kept++
+				}
+			})
+		}
+		if len(out.Unselected) != entries {
+			t.Fatalf("Unselected is %v, want %d addresses", out.Unselected, entries)
+		}
+	})
+	if lost < 20 || kept < 20 {
+		t.Errorf("%d flows ended with a pod, and %d stayed: the generated policies test too little", lost, kept)
 	}
 }
 
@@ -353,6 +401,9 @@ func (out Output) common(other Output) map[guard.Rule]struct{} {
 		policies[e.Policy] = true
 	}
 	for _, identity := range other.Identities {
+		identities[identity] = true
+	}
+	for _, identity := range other.Unselected {
 		identities[identity] = true
 	}
 	rules := make(map[guard.Rule]struct{})

@@ -42,7 +42,7 @@ func (t trie) at(p netip.Prefix) *change {
 // place adds the prefixes of a peer.
 func (t trie) place(p *peer, pods *podIndex, sources map[netip.Addr][]netip.Addr) {
 	index := uint32(p.index)
-	if p.cidr.IsValid() && p.portName == "" {
+	if !p.dependsOnPods() {
 		begin := t.at(p.cidr)
 		begin.enter = append(begin.enter, member{peer: index})
 		for _, e := range p.except {
@@ -72,8 +72,8 @@ func (t trie) place(p *peer, pods *podIndex, sources map[netip.Addr][]netip.Addr
 	}
 }
 
-// identities returns the identity of each prefix, and the identities that each peer contains.
-func (t trie) identities(peers []*peer, numbers *numbers) (map[netip.Prefix]uint32, [][]holder) {
+// members returns the prefixes, and the peers that contain each. Both are sorted.
+func (t trie) members() ([]netip.Prefix, map[netip.Prefix][]member) {
 	// If IPv4 addresses are mapped to IPv6, ::/0 contains them; the ipBlock does not.
 	mapped := netip.AddrFrom16([16]byte{10: 0xff, 11: 0xff})
 	for p := range t {
@@ -86,9 +86,6 @@ func (t trie) identities(peers []*peer, numbers *numbers) (map[netip.Prefix]uint
 		return cmp.Or(cmp.Compare(a.Bits(), b.Bits()), a.Addr().Compare(b.Addr()))
 	})
 	sets := make(map[netip.Prefix][]member, len(t))
-	out := make(map[netip.Prefix]uint32, len(t))
-	holders := make([][]holder, len(peers))
-	known := make(map[string]uint32)
 	var lengths []int // of prefixes so far, ascending
 	for _, p := range prefixes {
 		set := slices.Clone(t[p].enter)
@@ -98,31 +95,12 @@ func (t trie) identities(peers []*peer, numbers *numbers) (map[netip.Prefix]uint
 			}
 		}
 		slices.SortFunc(set, func(a, b member) int { return cmp.Or(cmp.Compare(a.peer, b.peer), cmp.Compare(a.port, b.port)) })
-		set = slices.Compact(set)
-		sets[p] = set
+		sets[p] = slices.Compact(set)
 		if len(lengths) == 0 || lengths[len(lengths)-1] != p.Bits() {
 			lengths = append(lengths, p.Bits())
 		}
-		if len(set) == 0 {
-			out[p] = 0
-			continue
-		}
-		var key []byte
-		for _, m := range set {
-			key = binary.BigEndian.AppendUint32(key, m.peer)
-			key = binary.BigEndian.AppendUint16(key, m.port)
-		}
-		number, ok := known[string(key)]
-		if !ok {
-			number = numbers.of(digestOfSet(numbers.network, set, peers))
-			known[string(key)] = number
-			for _, m := range set {
-				holders[m.peer] = append(holders[m.peer], holder{number, m.port})
-			}
-		}
-		out[p] = number
 	}
-	return out, holders
+	return prefixes, sets
 }
 
 // parentSet returns the set of the longest prefix that contains p. sets has no prefixes longer than p, and lengths those of all.
@@ -134,4 +112,69 @@ func parentSet(sets map[netip.Prefix][]member, lengths []int, p netip.Prefix) []
 		}
 	}
 	return nil
+}
+
+// identities gives each set of peers a number.
+type identities struct {
+	peers   []*peer
+	numbers *numbers
+	known   map[string]uint32
+	// holders are the identities that each peer contains.
+	holders [][]holder
+}
+
+func newIdentities(peers []*peer, numbers *numbers) *identities {
+	return &identities{peers: peers, numbers: numbers, known: make(map[string]uint32), holders: make([][]holder, len(peers))}
+}
+
+// of returns the identity of a sorted set; 0 if the set is empty.
+func (ids *identities) of(set []member) uint32 {
+	if len(set) == 0 {
+		return 0
+	}
+	var key []byte
+	for _, m := range set {
+		key = binary.BigEndian.AppendUint32(key, m.peer)
+		key = binary.BigEndian.AppendUint16(key, m.port)
+	}
+	number, ok := ids.known[string(key)]
+	if !ok {
+		number = ids.numbers.of(digestOfSet(ids.numbers.network, set, ids.peers))
+		ids.known[string(key)] = number
+		for _, m := range set {
+			ids.holders[m.peer] = append(ids.holders[m.peer], holder{number, m.port})
+		}
+	}
+	return number
+}
+
+// ofPrefixes returns Output.Identities.
+func (ids *identities) ofPrefixes(prefixes []netip.Prefix, members map[netip.Prefix][]member) map[netip.Prefix]uint32 {
+	out := make(map[netip.Prefix]uint32, len(members))
+	for _, p := range prefixes {
+		out[p] = ids.of(members[p])
+	}
+	return out
+}
+
+// ofUnselected returns Output.Unselected.
+func (ids *identities) ofUnselected(members map[netip.Prefix][]member, pods *podIndex) map[netip.Addr]uint32 {
+	out := make(map[netip.Addr]uint32)
+	dependsOnPods := func(m member) bool { return ids.peers[m.peer].dependsOnPods() }
+	for _, pod := range pods.pods {
+		if !pod.Local {
+			continue
+		}
+		addrs := slices.Clone(pod.Addresses)
+		for _, secondary := range pod.SecondaryAddresses {
+			addrs = append(addrs, secondary...)
+		}
+		for _, addr := range addrs {
+			addr = addr.Unmap()
+			if set, ok := members[netip.PrefixFrom(addr, addr.BitLen())]; ok {
+				out[addr] = ids.of(slices.DeleteFunc(slices.Clone(set), dependsOnPods))
+			}
+		}
+	}
+	return out
 }

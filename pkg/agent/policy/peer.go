@@ -50,6 +50,9 @@ func (p *peer) selectors() int {
 	return len(p.except)
 }
 
+// dependsOnPods is false for an ipBlock without the name of a port: it contains an address whoever has it.
+func (p *peer) dependsOnPods() bool { return !p.cidr.IsValid() || p.portName != "" }
+
 // contains reports whether an address is in the ipBlock.
 func (p *peer) contains(addr netip.Addr) bool {
 	return p.cidr.Contains(addr) && !slices.ContainsFunc(p.except, func(e netip.Prefix) bool { return e.Contains(addr) })

@@ -103,6 +103,10 @@ type Output struct {
 	// prefix if the peers of shorter prefixes do not contain it. The prefixes can be keys of one table in which IPv4 addresses are
 	// mapped to IPv6 (::ffff:0:0/96).
 	Identities map[netip.Prefix]uint32
+	// Unselected has each address of a local pod that is in Identities, with the identity that it has once the pod is
+	// gone: that of the ipBlocks that contain it, or 0. So the next owner of the address inherits nothing from the pod,
+	// also while no agent runs. Rules has the rules of these identities, too.
+	Unselected map[netip.Addr]uint32
 	Rules      map[guard.Rule]struct{}
 	// Endpoints are the local pods that a policy selects. All others are allowed everything.
 	Endpoints map[types.NamespacedName]Endpoint
@@ -171,10 +175,11 @@ func (c *Compiler) Compile(in Input) (Output, []*PolicyError) {
 	for _, p := range peers {
 		table.place(p, pods, in.Sources)
 	}
-	var holders [][]holder
 	out := Output{Rules: make(map[guard.Rule]struct{}), Endpoints: make(map[types.NamespacedName]Endpoint, len(selected)),
 		Isolating: make(map[types.NamespacedName]Names, len(selected))}
-	out.Identities, holders = table.identities(peers, numbers)
+	prefixes, members := table.members()
+	ids := newIdentities(peers, numbers)
+	out.Identities, out.Unselected = ids.ofPrefixes(prefixes, members), ids.ofUnselected(members, pods)
 
 	// Most pods have the same policies and ports as others.
 	sets, sizes := make(map[string]uint32), make(map[uint32]int)
@@ -203,7 +208,7 @@ func (c *Compiler) Compile(in Input) (Output, []*PolicyError) {
 			grants := grantsOf(specs, pod)
 			number = numbers.of(digestOf(numbers.network, grants))
 			sets[string(key)] = number
-			out.addRules(number, grants, holders, sizes)
+			out.addRules(number, grants, ids.holders, sizes)
 		}
 		e.Policy = number
 		slices.Sort(isolating.Ingress)

@@ -331,6 +331,26 @@ func TestInvalid(t *testing.T) {
 	}
 }
 
+// TestUnselectedAddress: once a pod is gone, an ipBlock or an exception that is exactly its address still holds.
+func TestUnselectedAddress(t *testing.T) {
+	t.Parallel()
+	in := testInput(t, `{podSelector: {}, ingress: [{from: [{namespaceSelector: {}}], ports: [{port: 80}]},
+		{from: [{ipBlock: {cidr: 10.1.0.1/32}}], ports: [{port: 81}]},
+		{from: [{ipBlock: {cidr: 10.1.0.0/16, except: [10.1.0.2/32]}}], ports: [{port: 82}]}]}`)
+	out, _ := new(Compiler).Compile(in)
+	for addr, identity := range out.Unselected {
+		out.Identities[netip.PrefixFrom(addr, addr.BitLen())] = identity
+	}
+	for text, want := range map[string]bool{
+		"client > web:80/TCP": false, "client6 > web6:80/TCP": false, "client > web:81/TCP": true, "client > web:82/TCP": true,
+		"admin > web:80/TCP": false, "admin > web:81/TCP": false, "admin > web:82/TCP": false,
+	} {
+		if connect(t, in, text, newTables(out).allows) != want {
+			t.Errorf("%s: allowed is %t", text, !want)
+		}
+	}
+}
+
 // TestICMPAnnotation: the rules of the named directions also allow ICMP, with their own peers.
 func TestICMPAnnotation(t *testing.T) {
 	t.Parallel()
