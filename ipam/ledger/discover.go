@@ -367,6 +367,12 @@ func unknownAttachment(f ipam.DiscoveredAttachment) ipam.AttachmentID {
 	return ipam.AttachmentID{Network: unknownNetwork, ContainerID: fmt.Sprintf("netns-%d", f.Netns.Inode), IfName: f.Addresses[0].Prefix.Addr().String()}
 }
 
+// IsUnknown reports whether an attachment only stands for addresses that were found in a network namespace. No plugin
+// has passed its ID, so no runtime knows it.
+func IsUnknown(a ipam.AttachmentID) bool {
+	return a.Network == unknownNetwork && strings.HasPrefix(a.ContainerID, "netns-")
+}
+
 // addFound allocates a discovered address to the attachment r. old is the former record of the address.
 func (t *tx) addFound(r *ipam.AttachmentRecord, old ipam.AddressRecord, a ipam.Address) error {
 	addr := normalize(a.Prefix.Addr())

@@ -110,7 +110,7 @@ link set eth0 up
 	unknown, err := s.Attachments(t.Context(), "unknown")
 	must(t, err)
 	if !slices.ContainsFunc(unknown, func(r ipam.AttachmentRecord) bool {
-		return r.Netns == bridged.Netns && fmt.Sprint(r.Addresses) == "[10.0.0.3]"
+		return IsUnknown(r.Attachment) && r.Netns == bridged.Netns && fmt.Sprint(r.Addresses) == "[10.0.0.3]"
 	}) {
 		t.Errorf("without an alias: %+v", unknown)
 	}

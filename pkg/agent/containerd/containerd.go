@@ -6,7 +6,9 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"io/fs"
 	"os"
+	"path/filepath"
 
 	containersapi "github.com/containerd/containerd/api/services/containers/v1"
 	namespaces "github.com/containerd/containerd/api/services/namespaces/v1"
@@ -23,6 +25,12 @@ const DefaultSocket = "/run/containerd/containerd.sock"
 
 // namespaceKey is where a request says which namespace it is about.
 const namespaceKey = "containerd-namespace"
+
+// tasksDir is the folder beside the socket that has NAMESPACE/ID for each running container. It stays when containerd ends.
+const tasksDir = "io.containerd.runtime.v2.task"
+
+// ErrStopped says that containerd has no socket, but its containers still run.
+var ErrStopped = errors.New("it is stopped, and its containers still run")
 
 // Inventory is what containerd has.
 type Inventory struct {
@@ -42,9 +50,13 @@ type Container struct {
 // FullID is the container ID that ctr and nerdctl pass to plugins. For Kubernetes, containerd passes the ID of the sandbox.
 func (c Container) FullID() string { return c.Namespace + "-" + c.ID }
 
-// Read reads the inventory of the containerd on a socket. The error is fs.ErrNotExist if there is no socket.
+// Read reads the inventory of the containerd on a socket. The error is fs.ErrNotExist if there is no socket, and
+// may be ErrStopped, too.
 func Read(ctx context.Context, socket string) (_ Inventory, err error) {
 	if _, err := os.Stat(socket); err != nil {
+		if tasks, _ := fs.Glob(os.DirFS(filepath.Dir(socket)), tasksDir+"/*/*"); len(tasks) > 0 { // the pattern is valid
+			err = fmt.Errorf("%w: %w", ErrStopped, err)
+		}
 		return Inventory{}, fmt.Errorf("containerd: %w", err)
 	}
 	conn, err := grpc.NewClient("unix://"+socket, grpc.WithTransportCredentials(insecure.NewCredentials()))

@@ -79,3 +79,17 @@ func TestRead(t *testing.T) {
 		t.Errorf("without containerd: %v, %v", got, err)
 	}
 }
+
+// TestStopped: a containerd that has left containers behind differs from none.
+func TestStopped(t *testing.T) {
+	t.Parallel()
+	for path, want := range map[string]bool{"": false, tasksDir + "/default": false, tasksDir + "/default/web": true} {
+		dir := t.TempDir()
+		if err := os.MkdirAll(filepath.Join(dir, path), 0o755); err != nil {
+			t.Fatal(err)
+		}
+		if _, err := Read(t.Context(), filepath.Join(dir, "containerd.sock")); errors.Is(err, ErrStopped) != want || !errors.Is(err, fs.ErrNotExist) {
+			t.Errorf("with the folder %q: %v", path, err)
+		}
+	}
+}

@@ -17,6 +17,7 @@ import (
 	"k8s.io/apimachinery/pkg/types"
 
 	"github.com/underlay-cni/underlay/ipam"
+	"github.com/underlay-cni/underlay/ipam/ledger"
 	"github.com/underlay-cni/underlay/pkg/agent/api"
 	"github.com/underlay-cni/underlay/pkg/agent/containerd"
 	"github.com/underlay-cni/underlay/pkg/agent/event"
@@ -26,6 +27,8 @@ import (
 const (
 	// policyFor is the annotation with the networks that a policy applies to. Without it, the policy applies to all.
 	policyFor = "k8s.v1.cni.cncf.io/policy-for"
+	// criNamespace is the namespace of containerd that has the pods of Kubernetes.
+	criNamespace = "k8s.io"
 	// containerdTimeout is how long containerd may take to answer.
 	containerdTimeout = 5 * time.Second
 )
@@ -33,9 +36,16 @@ const (
 // clients are the programs that attach containers after they were created in containerd, so containerd knows the labels.
 var clients = []string{"ctr", "nerdctl"}
 
-// ofContainerd reports whether containerd may have the container of an attachment.
-func ofContainerd(a ipam.AttachmentRecord) bool {
-	return a.Runtime == "" || a.Runtime == "containerd" || slices.Contains(clients, a.Runtime)
+// needsLabels reports whether policies cannot select the container of an attachment after an error of containerd. A ledger that
+// was rebuilt does not know the runtimes of its attachments.
+func needsLabels(a ipam.AttachmentRecord, err error) bool {
+	switch {
+	case ledger.IsUnknown(a.Attachment):
+		return false
+	case !errors.Is(err, fs.ErrNotExist):
+		return true
+	}
+	return slices.Contains(clients, a.Runtime) || a.Runtime == "" && errors.Is(err, containerd.ErrStopped)
 }
 
 // FilesConfig is the configuration of Files. All fields are required.
@@ -97,7 +107,7 @@ func (s *Files) Pods(ctx context.Context, attachments []ipam.AttachmentRecord) (
 	ctx, cancel := context.WithTimeout(ctx, containerdTimeout)
 	defer cancel()
 	all, err := s.Containerd(ctx)
-	if err != nil && (!errors.Is(err, fs.ErrNotExist) || slices.ContainsFunc(attachments, ofContainerd)) {
+	if err != nil && slices.ContainsFunc(attachments, func(a ipam.AttachmentRecord) bool { return needsLabels(a, err) }) {
 		return nil, fmt.Errorf("the labels of containers, which network policies need: %w", err)
 	}
 	s.namespaces[corev1.NamespaceDefault] = map[string]string{corev1.LabelMetadataName: corev1.NamespaceDefault}
@@ -106,18 +116,22 @@ func (s *Files) Pods(ctx context.Context, attachments []ipam.AttachmentRecord) (
 		maps.Copy(s.namespaces[name], labels)
 		s.namespaces[name][corev1.LabelMetadataName] = name // as in Kubernetes
 	}
-	containers := s.byFullID(all.Containers)
+	containers, sandboxes := s.byFullID(all.Containers), make(map[string]bool)
+	for _, c := range all.Containers {
+		sandboxes[c.ID] = sandboxes[c.ID] || c.Namespace == criNamespace
+	}
 	for i, a := range attachments {
-		c, ok := containers[a.Attachment.ContainerID]
+		id := a.Attachment.ContainerID
+		c, ok := containers[id]
 		switch {
 		case ok:
-		case slices.Contains(clients, a.Runtime):
-			out[i].Name = a.Attachment.ContainerID // not selected, and not without policies either
+		case slices.Contains(clients, a.Runtime), s.ambiguous[id]:
+			out[i].Name = id // not selected, and not without policies either
 			continue
-		case ofContainerd(a):
-			continue
+		case ledger.IsUnknown(a.Attachment), a.Runtime == "containerd", a.Runtime == "" && sandboxes[id]:
+			continue // no container of our plugins, or a pod of Kubernetes
 		default:
-			c = containerd.Container{Namespace: corev1.NamespaceDefault, ID: a.Attachment.ContainerID}
+			c = containerd.Container{Namespace: corev1.NamespaceDefault, ID: id}
 		}
 		out[i] = types.NamespacedName{Namespace: c.Namespace, Name: c.ID}
 		network := s.pods[a.Attachment.Network]

@@ -203,7 +203,7 @@ func TestInput(t *testing.T) {
 	}
 	var failure error
 	asked := 0
-	b := &folderBed{t: t, FilesConfig: FilesConfig{Dir: dir, StateFile: filepath.Join(dir, "policies.json"), Events: event.NewLog(slog.New(slog.DiscardHandler), prometheus.NewRegistry()),
+	b := &folderBed{t: t, FilesConfig: FilesConfig{Dir: dir, StateFile: filepath.Join(t.TempDir(), "policies.json"), Events: event.NewLog(slog.New(slog.DiscardHandler), prometheus.NewRegistry()),
 		Containerd: func(context.Context) (containerd.Inventory, error) {
 			asked++
 			return inventory, failure
@@ -280,5 +280,58 @@ func TestInput(t *testing.T) {
 	if events, _ := b.Events.After(0); len(events) != 2 || !strings.HasPrefix(events[0].Message, "containers a/b-c and a-b/c have the same ID") ||
 		!strings.HasPrefix(events[1].Message, "policy default/db: spec: Invalid value: too many rules; until this is corrected") {
 		t.Errorf("events: %v", events)
+	}
+}
+
+// filesWith returns the Files of a folder with some files, by name.
+func filesWith(t *testing.T, files map[string]string, read func(context.Context) (containerd.Inventory, error)) *Files {
+	t.Helper()
+	b := &folderBed{t: t, FilesConfig: FilesConfig{Dir: t.TempDir(), StateFile: filepath.Join(t.TempDir(), "policies.json"),
+		Events: event.NewLog(slog.New(slog.DiscardHandler), prometheus.NewRegistry()), Containerd: read}}
+	for name, text := range files {
+		b.write(name, text)
+	}
+	return WatchFiles(t.Context(), b.FilesConfig, func() {})
+}
+
+func attachedTo(network, id, runtime string) ipam.AttachmentRecord {
+	return ipam.AttachmentRecord{Attachment: ipam.AttachmentID{Network: network, ContainerID: id, IfName: "eth0"}, Runtime: runtime}
+}
+
+// TestRuntimes: only its own containers make policies wait for containerd. Those of other runtimes are in namespace default, also
+// when a rebuilt ledger does not know their runtime.
+func TestRuntimes(t *testing.T) {
+	t.Parallel()
+	foreign, shell, recovered := attachedTo("unknown", "netns-4026532369", ""), attachedTo("lan", "c1", "bash"), attachedTo("lan", "c2", "")
+	stopped := fmt.Errorf("%w: %w", containerd.ErrStopped, fs.ErrNotExist)
+	inventory := containerd.Inventory{Containers: []containerd.Container{{Namespace: "k8s.io", ID: "sandbox"}, {Namespace: "shop", ID: "db"},
+		{Namespace: "a", ID: "b-c"}, {Namespace: "a-b", ID: "c"}}}
+	for _, tt := range []struct {
+		name        string
+		containerd  error
+		attachments []ipam.AttachmentRecord
+		want        string // the pods
+	}{
+		{"no containerd", fs.ErrNotExist, []ipam.AttachmentRecord{foreign, shell, recovered}, "[/ default/c1 default/c2]"},
+		{"no containerd, but its container", fs.ErrNotExist, []ipam.AttachmentRecord{attachedTo("lan", "shop-db", "ctr")}, "error"},
+		{"stopped", stopped, []ipam.AttachmentRecord{foreign, shell}, "[/ default/c1]"},
+		{"stopped, and perhaps its container", stopped, []ipam.AttachmentRecord{recovered}, "error"},
+		{"running", nil, []ipam.AttachmentRecord{foreign, shell, recovered, attachedTo("lan", "shop-db", ""), attachedTo("lan", "sandbox", ""),
+			attachedTo("lan", "a-b-c", "")}, "[/ default/c1 default/c2 shop/db / /a-b-c]"},
+	} {
+		s := filesWith(t, map[string]string{"db.yaml": document("")}, func(context.Context) (containerd.Inventory, error) {
+			if tt.containerd != nil {
+				return containerd.Inventory{}, tt.containerd
+			}
+			return inventory, nil
+		})
+		pods, err := s.Pods(t.Context(), tt.attachments)
+		got := fmt.Sprint(pods)
+		if err != nil {
+			got = "error"
+		}
+		if got != tt.want {
+			t.Errorf("%s: got %s, want %s; error: %v", tt.name, got, tt.want, err)
+		}
 	}
 }
