@@ -257,7 +257,7 @@ const (
 	PacketsSpoofed EventKind = "packetsSpoofed"
 	// BGPSessionLost: the BGP session to the router at Address has ended.
 	BGPSessionLost EventKind = "bgpSessionLost"
-	// InvalidPolicy: a file with network policies is invalid, or a policy has no effect on a container.
+	// InvalidPolicy: a file with network policies is invalid or not read, or a policy has no effect.
 	InvalidPolicy EventKind = "invalidPolicy"
 )
 

@@ -10,7 +10,6 @@ import (
 	"strings"
 	"sync/atomic"
 	"time"
-	"unicode"
 
 	corev1 "k8s.io/api/core/v1"
 	networkingv1 "k8s.io/api/networking/v1"
@@ -25,8 +24,6 @@ import (
 )
 
 const (
-	// policyFor is the annotation with the networks that a policy applies to. Without it, the policy applies to all.
-	policyFor = "k8s.v1.cni.cncf.io/policy-for"
 	// criNamespace is the namespace of containerd that has the pods of Kubernetes.
 	criNamespace = "k8s.io"
 	// containerdTimeout is how long containerd may take to answer.
@@ -60,8 +57,9 @@ type FilesConfig struct {
 	Events *event.Log
 }
 
-// Files is the Source of a host without Kubernetes. It reads policies from files, which have manifests of the kind NetworkPolicy as
-// Kubernetes has them. Containers take the place of pods. Those of runtimes other than containerd have no labels, and are in namespace default.
+// Files is the Source of a host without Kubernetes. It reads policies from files, which have manifests of the kinds NetworkPolicy and
+// MultiNetworkPolicy as Kubernetes has them. Containers take the place of pods. Those of runtimes other than containerd have no labels, and are
+// in namespace default.
 type Files struct {
 	FilesConfig
 	latest atomic.Pointer[[]*networkingv1.NetworkPolicy]
@@ -73,6 +71,8 @@ type Files struct {
 
 	// ambiguous are the IDs that several containers have, and that were reported.
 	ambiguous map[string]bool
+	// unused are the texts of reportUnused that were reported.
+	unused map[string]bool
 	// warned are the texts of Warn that were reported.
 	warned map[string]bool
 }
@@ -143,6 +143,7 @@ func (s *Files) Pods(ctx context.Context, attachments []ipam.AttachmentRecord) (
 		pod.Name, pod.Labels, pod.Local, pod.Addresses = out[i], c.Labels, true, append(pod.Addresses, a.Addresses...)
 		network[out[i]] = pod
 	}
+	s.reportUnused(attachments)
 	return out, nil
 }
 
@@ -185,13 +186,50 @@ func (s *Files) Input(network string, _ bool) (policy.Input, error) {
 }
 
 func appliesTo(p *networkingv1.NetworkPolicy, network string) bool {
-	names, ok := p.Annotations[policyFor]
-	return !ok || slices.Contains(networksOf(names), network)
+	names, ok := networksOf(p.Annotations)
+	return !ok || slices.Contains(names, network)
 }
 
-// networksOf returns the names in the value of policyFor.
-func networksOf(names string) []string {
-	return strings.FieldsFunc(names, func(r rune) bool { return r == ',' || unicode.IsSpace(r) })
+// networksOf returns the networks that a policy names; ok is false if it applies to all. The networks of a host have no
+// namespaces, so default/lan is lan.
+func networksOf(annotations map[string]string) (names []string, ok bool) {
+	names, ok = policy.For(annotations)
+	for i, name := range names {
+		if _, rest, hasNamespace := strings.Cut(name, "/"); hasNamespace {
+			names[i] = rest
+		}
+	}
+	return names, ok
+}
+
+// reportUnused reports the networks and namespaces that policies name and the host does not have, which may be misspelled. It
+// reports each once while the policy has it. Without containers, nothing is left open, and the names may yet appear.
+func (s *Files) reportUnused(attachments []ipam.AttachmentRecord) {
+	if len(s.pods) == 0 {
+		return
+	}
+	networks := make(map[string]bool)
+	for _, a := range attachments {
+		networks[a.Attachment.Network] = true
+	}
+	reported := make(map[string]bool)
+	check := func(exists bool, format string, args ...any) {
+		text := fmt.Sprintf(format, args...)
+		if !exists && !s.unused[text] && !reported[text] {
+			s.Events.Add(api.Event{Kind: api.InvalidPolicy, Message: text})
+		}
+		reported[text] = !exists || s.unused[text]
+	}
+	for _, p := range s.policies {
+		check(s.namespaces[p.Namespace] != nil, "policy %s/%s selects no container, because containerd has no namespace %[1]s; "+
+			"unless that is created later, correct metadata.namespace", p.Namespace, p.Name)
+		names, _ := networksOf(p.Annotations)
+		for _, name := range names {
+			check(networks[name], "policy %s/%s names network %s, which no container of this host is on; "+
+				"unless they start later, correct the annotation %s; see: underlayctl attachment list", p.Namespace, p.Name, name, policy.ForAnnotation)
+		}
+	}
+	s.unused = reported
 }
 
 // Warn reports a policy that has too many rules with the containers of this host. All else was reported when its file was read.

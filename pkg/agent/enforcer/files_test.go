@@ -40,12 +40,18 @@ func document(rest string) string {
 func TestParse(t *testing.T) {
 	t.Parallel()
 	valid := document("  ingress: [{from: [{podSelector: {matchLabels: {app: web}}}], ports: [{port: 5432}]}]\n")
+	const object = `"metadata": {"name": "db"}, "spec": {"podSelector": {"matchLabels": {"app": "db"}}}}`
+	const typed = `{"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", ` + object
 	for _, tt := range []struct {
 		name, text string
 		problems   []string // of each policy
 		err        string
 	}{
 		{name: "valid", text: "# for db\n---\n" + valid + "---\n# nothing\n---\n" + valid, problems: []string{"", ""}},
+		{name: "MultiNetworkPolicy", text: strings.NewReplacer("networking.k8s.io/v1", "k8s.cni.cncf.io/v1beta1", "NetworkPolicy", "MultiNetworkPolicy").Replace(valid), problems: []string{""}},
+		{name: "List", text: "apiVersion: v1\nkind: List\nmetadata: {resourceVersion: ''}\nitems:\n- " + typed + "\n- " + typed, problems: []string{"", ""}},
+		{name: "NetworkPolicyList", text: `{"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicyList", "items": [{` + object + `]}`, problems: []string{""}},
+		{name: "several JSON objects", text: typed + "\n" + typed + typed, problems: []string{"", "", ""}},
 		{name: "only a comment", text: "# " + strings.ReplaceAll(valid, "\n", "\n# ")},
 		{name: "unknown field", text: valid + "---\n" + document("  ingress: [{form: []}]\n"), problems: []string{"", `unknown field "spec.ingress[0].form"`}},
 		{name: "wrong type", text: document("  ingress: [{ports: 80}]\n"), problems: []string{"spec.ingress.ports: unexpected number"}},
@@ -59,6 +65,9 @@ func TestParse(t *testing.T) {
 		{name: "syntax", text: valid + "---\n" + document("  ingress: [{\n"), err: "document 2: yaml: line 6: did not find expected node content"},
 		{name: "duplicate key", text: valid + "spec: {}\n", err: `document 1: yaml: unmarshal errors:`},
 		{name: "another kind", text: "apiVersion: v1\nkind: Pod\n", err: `document 1: apiVersion is "v1" and kind "Pod", want "networking.k8s.io/v1" and "NetworkPolicy"`},
+		{name: "another kind in a List", text: "{apiVersion: v1, kind: List, items: [" + typed + ", {apiVersion: v1, kind: Pod}]}", err: `document 1: items[1]: apiVersion is "v1" and kind "Pod"`},
+		{name: "unknown field in a List", text: "{apiVersion: v1, kind: List, item: []}", err: `document 1: unknown field "item"`},
+		{name: "incomplete second JSON object", text: typed + "\n{", err: "document 1: yaml: "},
 		{name: "no object", text: "NetworkPolicy", err: "document 1: the document: unexpected string"},
 		{name: "unknown field beside the metadata", text: strings.Replace(valid, "metadata:", "metdata:", 1), err: `document 1: unknown field "metdata"`},
 		{name: "unknown field in the metadata", text: strings.Replace(valid, "{name: db}", "{name: db, namespce: shop}", 1), err: `document 1: unknown field "metadata.namespce"`},
@@ -277,8 +286,9 @@ func TestInput(t *testing.T) {
 	for range 2 {
 		b.Warn(&policy.PolicyError{Policy: b.policies[0], Fields: field.ErrorList{field.Invalid(field.NewPath("spec"), field.OmitValueType{}, "too many rules")}})
 	}
-	if events, _ := b.Events.After(0); len(events) != 2 || !strings.HasPrefix(events[0].Message, "containers a/b-c and a-b/c have the same ID") ||
-		!strings.HasPrefix(events[1].Message, "policy default/db: spec: Invalid value: too many rules; until this is corrected") {
+	if events, _ := b.Events.After(0); len(events) != 3 || !strings.HasPrefix(events[0].Message, "containers a/b-c and a-b/c have the same ID") ||
+		!strings.HasPrefix(events[1].Message, "policy default/lan names network dmz") ||
+		!strings.HasPrefix(events[2].Message, "policy default/db: spec: Invalid value: too many rules; until this is corrected") {
 		t.Errorf("events: %v", events)
 	}
 }
@@ -332,6 +342,50 @@ func TestRuntimes(t *testing.T) {
 		}
 		if got != tt.want {
 			t.Errorf("%s: got %s, want %s; error: %v", tt.name, got, tt.want, err)
+		}
+	}
+}
+
+// TestNothingIgnored: a policy in the folder applies, or one event says why it does not.
+func TestNothingIgnored(t *testing.T) {
+	t.Parallel()
+	with := func(metadata string) string {
+		return strings.Replace(document(""), "name: db", "name: db, "+metadata, 1)
+	}
+	policyFor := func(networks string) string {
+		return with(`annotations: {` + policy.ForAnnotation + `: "` + networks + `"}`)
+	}
+	const asJSON = "{\n\t\"apiVersion\": \"networking.k8s.io/v1\", \"kind\": \"NetworkPolicy\",\n\t\"metadata\": {\"name\": \"db\"}, \"spec\": {}\n}"
+	for _, tt := range []struct {
+		name, file, text string
+		policies         int // of network lan
+		event            string
+	}{
+		{"network with a namespace", "db.yaml", policyFor("default/lan"), 1, ""},
+		{"network of another namespace", "db.yaml", policyFor("shop/lan"), 1, ""},
+		{"only a namespace", "db.yaml", policyFor("default/"), 0, "names no network"},
+		{"misspelled network", "db.yaml", policyFor("lna"), 0, "policy default/db names network lna, which no container of this host is on"},
+		{"one of two networks", "db.yaml", policyFor("lan, default/dmz"), 1, "names network dmz"},
+		{"misspelled namespace", "db.yaml", with("namespace: shpo"), 1, "policy shpo/db selects no container, because containerd has no namespace shpo"},
+		{"rules of another direction", "db.yaml", document("  policyTypes: [Ingress]\n  egress: [{}]\n"), 1, "add Egress to spec.policyTypes"},
+		{"JSON", "db.json", asJSON, 1, ""},
+		{"capitals", "DB.YAML", document(""), 1, ""},
+		{"another suffix", "db.conf", document(""), 0, "db.conf: is not read"},
+		{"backup", "db.yaml.dpkg-old", document(""), 0, ""},
+	} {
+		s := filesWith(t, map[string]string{tt.file: tt.text}, func(context.Context) (containerd.Inventory, error) { return containerd.Inventory{}, fs.ErrNotExist })
+		lan := []ipam.AttachmentRecord{attachedTo("lan", "c1", "podman")}
+		for _, attachments := range [][]ipam.AttachmentRecord{nil, {attachedTo("unknown", "netns-1", "")}, lan, append(lan, attachedTo("dmz", "c2", "podman")), lan} {
+			if _, err := s.Pods(t.Context(), attachments); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if in, err := s.Input("lan", false); err != nil || len(in.Policies) != tt.policies {
+			t.Errorf("%s: %d policies apply, want %d; error: %v", tt.name, len(in.Policies), tt.policies, err)
+		}
+		events, _ := s.Events.After(0)
+		if tt.event == "" && len(events) > 0 || tt.event != "" && (len(events) != 1 || !strings.Contains(events[0].Message, tt.event)) {
+			t.Errorf("%s: the events are %v, want %q", tt.name, events, tt.event)
 		}
 	}
 }

@@ -7,6 +7,7 @@ import (
 	"maps"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -39,24 +40,33 @@ func newFolder(c FilesConfig) *folder {
 	return f
 }
 
-// names returns the names of the manifests. Editors and copying programs have temporary files that begin with a dot.
-func (f *folder) names() (names []string, err error) {
+var (
+	manifestName = regexp.MustCompile(`(?i)\.(ya?ml|json)$`)
+	// backupName matches the files that editors, package managers and people put aside: .db.yaml.swp, db.yaml~, db.yaml.off.
+	backupName = regexp.MustCompile(`(?i)^\.|\.(ya?ml|json)\W`)
+)
+
+// names returns the names of the manifests, and of the other files and folders that are no backups.
+func (f *folder) names() (names, others []string, err error) {
 	entries, err := os.ReadDir(f.Dir)
 	if os.IsNotExist(err) {
-		return nil, nil
+		return nil, nil, nil
 	}
 	for _, e := range entries {
-		if name, suffix := e.Name(), filepath.Ext(e.Name()); (suffix == ".yaml" || suffix == ".yml") && !strings.HasPrefix(name, ".") {
+		switch name := e.Name(); {
+		case manifestName.MatchString(name) && !strings.HasPrefix(name, "."):
 			names = append(names, name)
+		case !backupName.MatchString(name):
+			others = append(others, name)
 		}
 	}
-	return names, err
+	return names, others, err
 }
 
 // fingerprint changes with each of the files.
 func (f *folder) fingerprint() string {
-	names, err := f.names()
-	text := fmt.Append(nil, err)
+	names, others, err := f.names()
+	text := fmt.Append(nil, err, others)
 	for _, name := range names {
 		var s unix.Stat_t
 		err := unix.Stat(filepath.Join(f.Dir, name), &s)
@@ -95,7 +105,7 @@ func (f *folder) read() (policies []*networkingv1.NetworkPolicy) {
 		}
 		f.problems = problems
 	}()
-	names, err := f.names()
+	names, others, err := f.names()
 	if err != nil {
 		problems[err.Error()+"; until this is corrected, the last valid versions of all files apply"] = true
 		for _, name := range slices.Sorted(maps.Keys(f.lastValid)) {
@@ -105,6 +115,9 @@ func (f *folder) read() (policies []*networkingv1.NetworkPolicy) {
 			}
 		}
 		return policies
+	}
+	for _, name := range others {
+		problems[fmt.Sprintf("%s: is not read; policies have to be in files of %s whose names end in .yaml, .yml or .json", filepath.Join(f.Dir, name), f.Dir)] = true
 	}
 	files := make(map[string]string) // by policy
 	for _, name := range names {
@@ -129,6 +142,9 @@ func (f *folder) read() (policies []*networkingv1.NetworkPolicy) {
 			id := m.policy.Namespace + "/" + m.policy.Name
 			if m.problem != nil {
 				problems[fmt.Sprintf("%s: document %d: %v; until this is corrected, the containers that policy %s selects have no connections", path, m.document, m.problem, id)] = true
+			}
+			if direction := ignoredRules(m.policy.Spec); direction != "" {
+				problems[fmt.Sprintf("%s: document %d: the %s rules of policy %s have no effect; add %[3]s to spec.policyTypes", path, m.document, direction, id)] = true
 			}
 			if other, ok := files[id]; ok {
 				problems[fmt.Sprintf("%s: document %d: policy %s is also in %s; what either allows is allowed", path, m.document, id, other)] = true

@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 
 	networkingv1 "k8s.io/api/networking/v1"
@@ -22,10 +23,16 @@ import (
 	"github.com/underlay-cni/underlay/pkg/agent/policy"
 )
 
-// manifest is a document of a file.
+// policyKinds are the kinds of policies. They have the same specification.
+var policyKinds = []metav1.TypeMeta{
+	{APIVersion: "networking.k8s.io/v1", Kind: "NetworkPolicy"},
+	{APIVersion: "k8s.cni.cncf.io/v1beta1", Kind: "MultiNetworkPolicy"},
+}
+
+// manifest is a policy of a file.
 type manifest struct {
 	policy *networkingv1.NetworkPolicy
-	// document is its number in the file, from 1.
+	// document is the number of its document in the file, from 1.
 	document int
 	// problem is what is wrong with the policy, which allows nothing then.
 	problem error
@@ -42,26 +49,67 @@ func parse(text []byte) (all []manifest, err error) {
 		if errors.Is(err, io.EOF) {
 			return all, nil
 		}
-		m := manifest{document: n}
+		var found []manifest
 		if err == nil {
-			m.policy, m.problem, err = parseDocument(document)
+			found, err = parseDocument(document)
 		}
 		if err != nil {
 			return nil, fmt.Errorf("document %d: %w", n, err)
 		}
-		if m.policy != nil {
+		for _, m := range found {
+			m.document = n
 			all = append(all, m)
 		}
 	}
 }
 
-// parseDocument returns nil for a document that has only comments. It returns an error if it is not clear which containers the policy
-// selects.
-func parseDocument(document []byte) (p *networkingv1.NetworkPolicy, problem, err error) {
+// parseDocument returns the policies of a document. It has none if it has only comments.
+func parseDocument(document []byte) ([]manifest, error) {
+	// The YAML parser ignores what follows a JSON object, such as the next one in the output of jq.
+	if stream := json.NewDecoder(bytes.NewReader(document)); stream.Decode(new(json.RawMessage)) == nil {
+		first, rest := document[:stream.InputOffset()], bytes.TrimSpace(document[stream.InputOffset():])
+		if bytes.HasPrefix(rest, []byte("{")) {
+			found, firstErr := parseDocument(first)
+			more, restErr := parseDocument(rest)
+			return append(found, more...), cmp.Or(firstErr, restErr)
+		}
+	}
 	text, err := yaml.YAMLToJSONStrict(document)
 	if err != nil || string(text) == "null" {
-		return nil, nil, err
+		return nil, err
 	}
+	return parseObject(text, metav1.TypeMeta{})
+}
+
+// parseObject reads a policy, or a list of them as kubectl and the API server print it. implied is the kind of an object that has none.
+func parseObject(text []byte, implied metav1.TypeMeta) (all []manifest, err error) {
+	var list struct {
+		metav1.TypeMeta `json:",inline"`
+		Metadata        metav1.ListMeta   `json:"metadata"`
+		Items           []json.RawMessage `json:"items"`
+	}
+	err = decode(text, "", &list)
+	kind, isList := strings.CutSuffix(list.Kind, "List")
+	if !isList {
+		var m manifest
+		m.policy, m.problem, err = parsePolicy(text, implied)
+		return []manifest{m}, err
+	}
+	if err != nil {
+		return nil, err
+	}
+	for i, item := range list.Items {
+		found, err := parseObject(item, metav1.TypeMeta{APIVersion: list.APIVersion, Kind: kind})
+		if err != nil {
+			return nil, fmt.Errorf("items[%d]: %w", i, err)
+		}
+		all = append(all, found...)
+	}
+	return all, nil
+}
+
+// parsePolicy returns an error if it is not clear which containers the policy selects.
+func parsePolicy(text []byte, implied metav1.TypeMeta) (p *networkingv1.NetworkPolicy, problem, err error) {
 	var head struct {
 		APIVersion string                     `json:"apiVersion"`
 		Kind       string                     `json:"kind"`
@@ -71,14 +119,15 @@ func parseDocument(document []byte) (p *networkingv1.NetworkPolicy, problem, err
 	if err := decode(text, "", &head); err != nil {
 		return nil, nil, err
 	}
-	if want := networkingv1.SchemeGroupVersion.String(); head.Kind != "NetworkPolicy" || head.APIVersion != want {
-		return nil, nil, fmt.Errorf("apiVersion is %q and kind %q, want %q and %q", head.APIVersion, head.Kind, want, "NetworkPolicy")
+	if kind := cmp.Or(metav1.TypeMeta{APIVersion: head.APIVersion, Kind: head.Kind}, implied); !slices.Contains(policyKinds, kind) {
+		return nil, nil, fmt.Errorf("apiVersion is %q and kind %q, want %q and %q, or %q and %q", head.APIVersion, head.Kind,
+			policyKinds[0].APIVersion, policyKinds[0].Kind, policyKinds[1].APIVersion, policyKinds[1].Kind)
 	}
 	if head.Metadata.Namespace == "" {
 		head.Metadata.Namespace = metav1.NamespaceDefault
 	}
-	if names, ok := head.Metadata.Annotations[policyFor]; ok && len(networksOf(names)) == 0 {
-		return nil, nil, fmt.Errorf("metadata.annotations[%s]: names no network; without the annotation, the policy applies to all", policyFor)
+	if names, ok := networksOf(head.Metadata.Annotations); ok && (len(names) == 0 || slices.Contains(names, "")) {
+		return nil, nil, fmt.Errorf("metadata.annotations[%s]: names no network; without the annotation, the policy applies to all", policy.ForAnnotation)
 	}
 	var selector metav1.LabelSelector
 	raw, hasSelector := head.Spec["podSelector"]
@@ -142,4 +191,16 @@ func validate(p *networkingv1.NetworkPolicy) error {
 		named(field.NewPath("spec", "egress").Index(i), r.Ports)
 	}
 	return errs.ToAggregate()
+}
+
+// ignoredRules returns the direction that has rules and is missing in policyTypes, and so stays open; "" if there is none.
+func ignoredRules(s networkingv1.NetworkPolicySpec) networkingv1.PolicyType {
+	switch {
+	case len(s.PolicyTypes) == 0:
+	case len(s.Ingress) > 0 && !slices.Contains(s.PolicyTypes, networkingv1.PolicyTypeIngress):
+		return networkingv1.PolicyTypeIngress
+	case len(s.Egress) > 0 && !slices.Contains(s.PolicyTypes, networkingv1.PolicyTypeEgress):
+		return networkingv1.PolicyTypeEgress
+	}
+	return ""
 }

@@ -30,9 +30,6 @@ var (
 	multiPolicyResource = schema.GroupVersionResource{Group: "k8s.cni.cncf.io", Version: "v1beta1", Resource: "multi-networkpolicies"}
 )
 
-// policyFor is the annotation of a MultiNetworkPolicy with the networks that it applies to.
-const policyFor = "k8s.v1.cni.cncf.io/policy-for"
-
 // Policies are the network policies of the cluster, and what they depend on.
 type Policies struct {
 	task                     *Task
@@ -41,6 +38,8 @@ type Policies struct {
 	services, endpointSlices cache.SharedIndexInformer
 	// invalid are policies whose authors get events.
 	invalid chan *policy.PolicyError
+	// unused are policies that do not apply where their authors may expect it.
+	unused chan unusedPolicy
 
 	// These are as they were when Pods was called. running are all pods that have not ended, local those of this node, and remote those of
 	// other nodes by their secondary networks.
@@ -68,7 +67,8 @@ func (t *Task) WatchPolicies(ctx context.Context, changed func()) (*Policies, er
 	informer := func(r schema.GroupVersionResource) cache.SharedIndexInformer { return newInformer(t.dynamic, r) }
 	p := &Policies{task: t, pods: informer(podResource), policies: informer(policyResource),
 		multi:    newOptionalInformer(informer(multiPolicyResource)),
-		services: informer(serviceResource), endpointSlices: informer(endpointSliceResource), invalid: make(chan *policy.PolicyError, maxInvalid)}
+		services: informer(serviceResource), endpointSlices: informer(endpointSliceResource), invalid: make(chan *policy.PolicyError, maxInvalid),
+		unused: make(chan unusedPolicy, maxInvalid)}
 	err := errors.Join(p.pods.SetTransform(toPolicyPod), p.policies.SetTransform(decodePolicy), p.multi.SetTransform(decodePolicy), p.services.SetTransform(toPolicyService), p.endpointSlices.SetTransform(toPolicySlice), notifyChanges(changed, t.namespaces))
 	if err != nil {
 		return nil, err
@@ -132,6 +132,7 @@ func (p *Policies) Any() bool { return true }
 func (p *Policies) Pods(_ context.Context, attachments []ipam.AttachmentRecord) ([]types.NamespacedName, error) {
 	p.readPods(attachments)
 	p.reportAddresses(attachments)
+	p.reportUnused(attachments)
 	out := make([]types.NamespacedName, len(attachments))
 	for i, a := range attachments {
 		if namespace, name, isPod := strings.Cut(a.Owner, "/"); isPod {
@@ -301,8 +302,9 @@ func (p *Policies) addressesOn(pod *policyPod, networks map[string]bool) map[str
 // networksOf returns the networks that a MultiNetworkPolicy names.
 func (p *Policies) networksOf(n *decodedPolicy) map[string]bool {
 	out := make(map[string]bool)
-	for name := range strings.SplitSeq(n.Annotations[policyFor], ",") {
-		maps.Copy(out, p.namesOf(strings.TrimSpace(name), n.Namespace))
+	definitions, _ := policy.For(n.Annotations)
+	for _, name := range definitions {
+		maps.Copy(out, p.namesOf(name, n.Namespace))
 	}
 	return out
 }
@@ -310,13 +312,19 @@ func (p *Policies) networksOf(n *decodedPolicy) map[string]bool {
 // namesOf returns the name in the configuration of a NetworkAttachmentDefinition, and those that it had when pods of this node started. Several
 // definitions may have the same network. Without a definition, the name is taken to be the same.
 func (p *Policies) namesOf(definition, namespace string) map[string]bool {
-	if !strings.Contains(definition, "/") {
-		definition = namespace + "/" + definition
-	}
+	definition = definitionKey(definition, namespace)
 	if p.networkNames[definition] == nil {
 		p.networkNames[definition] = map[string]bool{p.readNetworkName(definition): true}
 	}
 	return p.networkNames[definition]
+}
+
+// definitionKey returns "namespace/name" of a NetworkAttachmentDefinition that an object of a namespace names.
+func definitionKey(definition, namespace string) string {
+	if strings.Contains(definition, "/") {
+		return definition
+	}
+	return namespace + "/" + definition
 }
 
 func (p *Policies) readNetworkName(definition string) string {
@@ -341,16 +349,20 @@ func (p *Policies) Warn(e *policy.PolicyError) {
 	}
 }
 
-// recordInvalid records the events of Warn until ctx ends.
+// recordInvalid records the events of Warn and reportUnused until ctx ends.
 func (p *Policies) recordInvalid(ctx context.Context) {
 	for {
 		select {
 		case <-ctx.Done():
 			return
 		case e := <-p.invalid:
-			n := e.Policy
-			p.task.warn(ctx, reference{APIVersion: n.APIVersion, Kind: n.Kind, Namespace: n.Namespace, Name: n.Name, UID: n.UID}, "InvalidPolicy",
-				"The pods that it selects have no connections: "+e.Error())
+			p.task.warn(ctx, referenceToPolicy(e.Policy), "InvalidPolicy", "The pods that it selects have no connections: "+e.Error())
+		case u := <-p.unused:
+			p.task.warn(ctx, referenceToPolicy(u.policy), "PolicyNotApplied", u.note)
 		}
 	}
+}
+
+func referenceToPolicy(n *networkingv1.NetworkPolicy) reference {
+	return reference{APIVersion: n.APIVersion, Kind: n.Kind, Namespace: n.Namespace, Name: n.Name, UID: n.UID}
 }

@@ -36,7 +36,7 @@ func TestInput(t *testing.T) {
 	p := &Policies{task: task, pods: newInformer(task.dynamic, podResource), policies: newInformer(task.dynamic, policyResource),
 		multi: newOptionalInformer(newInformer(task.dynamic, multiPolicyResource))}
 	object := func(name, key, value string) *unstructured.Unstructured {
-		return &unstructured.Unstructured{Object: map[string]any{"metadata": map[string]any{"namespace": "default", "name": name, "annotations": map[string]any{policyFor: "lan-a"}},
+		return &unstructured.Unstructured{Object: map[string]any{"metadata": map[string]any{"namespace": "default", "name": name, "annotations": map[string]any{policy.ForAnnotation: "lan-a"}},
 			"spec": map[string]any{key: value}}}
 	}
 	multi, err := decodePolicy(object("db", "", ""))
@@ -73,7 +73,7 @@ func TestInput(t *testing.T) {
 	if err := errors.Join(err, p.multi.GetStore().Add(other)); err != nil {
 		t.Fatal(err)
 	}
-	multi.(*decodedPolicy).Annotations[policyFor] = "lan-a, dmz"
+	multi.(*decodedPolicy).Annotations[policy.ForAnnotation] = "lan-a, dmz"
 	if in, err = p.Input("lan", false); err != nil {
 		t.Fatal(err)
 	}
@@ -128,6 +128,64 @@ func TestInvalidPolicy(t *testing.T) {
 			t.Errorf("(-want +got):\n%s", diff)
 		}
 	})
+}
+
+// TestUnusedPolicy: a policy that does not apply to the networks that it names gets an event.
+func TestUnusedPolicy(t *testing.T) {
+	t.Parallel()
+	for _, tt := range []struct {
+		kind, namespace, networks string
+		want                      string // a part of the note
+	}{
+		{"MultiNetworkPolicy", "default", "lan", ""},
+		{"MultiNetworkPolicy", "default", "default/lan lan, deleted", ""},
+		{"MultiNetworkPolicy", "default", "lan, lna, shop/lan", "names lna, shop/lan, but there is no such secondary network"},
+		{"MultiNetworkPolicy", "default", "pods", "names pods, but"},
+		{"MultiNetworkPolicy", "default", "", "applies to no network"},
+		{"MultiNetworkPolicy", "elsewhere", "lna", ""},
+		{"NetworkPolicy", "default", "", ""},
+		{"NetworkPolicy", "default", "lan", "write a MultiNetworkPolicy"},
+	} {
+		task, err := New(Config{REST: new(rest.Config), Node: "n1", Log: slog.New(slog.DiscardHandler)})
+		if err != nil {
+			t.Fatal(err)
+		}
+		synctest.Test(t, func(t *testing.T) {
+			client := fake.NewSimpleDynamicClientWithCustomListKinds(runtime.NewScheme(), map[schema.GroupVersionResource]string{eventResource: "EventList"})
+			task.dynamic = client
+			p := &Policies{task: task, pods: newInformer(client, podResource), policies: newInformer(client, policyResource),
+				multi: newOptionalInformer(newInformer(client, multiPolicyResource)), unused: make(chan unusedPolicy, maxInvalid)}
+			go p.recordInvalid(t.Context())
+			object, definition := new(unstructured.Unstructured), new(unstructured.Unstructured)
+			object.SetKind(tt.kind)
+			object.SetNamespace(tt.namespace)
+			if tt.networks != "" {
+				object.SetAnnotations(map[string]string{policy.ForAnnotation: tt.networks})
+			}
+			definition.SetNamespace("default")
+			definition.SetName("lan")
+			store := p.multi.GetStore()
+			if tt.kind == "NetworkPolicy" {
+				store = p.policies.GetStore()
+			}
+			decoded, err := decodePolicy(object)
+			errs := []error{err, store.Add(decoded), task.networks.GetStore().Add(definition),
+				p.pods.GetStore().Add(&policyPod{ObjectMeta: metav1.ObjectMeta{Namespace: "default", Name: "web"}, node: "n1"})}
+			for range 2 {
+				_, err := p.Pods(t.Context(), []ipam.AttachmentRecord{{Attachment: ipam.AttachmentID{Network: "pods", IfName: "eth0"}},
+					{Attachment: ipam.AttachmentID{Network: "deleted", IfName: "net1"}}})
+				errs = append(errs, err)
+			}
+			synctest.Wait()
+			events, err := client.Resource(eventResource).Namespace(tt.namespace).List(t.Context(), metav1.ListOptions{})
+			if err := errors.Join(append(errs, err)...); err != nil {
+				t.Fatal(err)
+			}
+			if got := events.Items; tt.want == "" && len(got) > 0 || tt.want != "" && (len(got) != 1 || !strings.Contains(fmt.Sprint(got[0].Object["note"]), tt.want)) {
+				t.Errorf("%s for %q: the events are %v, want %q", tt.kind, tt.networks, got, tt.want)
+			}
+		})
+	}
 }
 
 // TestPolicyNamespaces: policies use the namespaces that the task watches anyway.
