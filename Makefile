@@ -39,11 +39,6 @@ UNITDIR ?= /usr/local/lib/systemd/system
 unit = install -D -m 0644 -t "$(1)" conf/systemd/underlayd.service && sed -i 's|/usr/local/sbin/|$(2)/|' "$(1)/underlayd.service" && \
 	install -D -m 0644 -t "$(1)/../network" conf/systemd/05-underlay.network
 
-# A plugin runs for milliseconds, most of them in the kernel and on the disk.
-# Inlining its own functions, or those of what it is made of, makes it larger
-# and no faster.
-SMALL := $(foreach p,$(MODULE) go.etcd.io/bbolt github.com/containernetworking github.com/vishvananda golang.org/x/sys time regexp encoding os/exec fmt net reflect strconv strings sync,-gcflags='$(p)/...=-l -dwarf=false')
-
 section = printf '\n== %s ==\n' "$(1)"
 
 .PHONY: help
@@ -54,8 +49,7 @@ help: ## show this list
 build: ## build static, stripped binaries into bin/ (GOARCH=arm64 works)
 	@$(if $(RACE),export CGO_ENABLED=1)
 	flags=($(if $(RACE),-race) -tags '$(TAGS)' -ldflags '-s -w' -o $(BIN)/)
-	go build "$${flags[@]}" $(SMALL) $(PLUGINS)
-	$(if $(OTHERS),go build "$${flags[@]}" $(OTHERS))
+	go build "$${flags[@]}" $(PLUGINS) $(OTHERS)
 	# The licenses of the modules in these programs, each text once. The standard library has that of golang.org/x/sys.
 	modules=$$(go list -deps -f '{{with .Module}}{{if not .Main}}{{.Dir}}{{end}}{{end}}' $(PLUGINS) $(OTHERS) | sort -u)
 	find $$modules -name 'LICENSE*' -o -name 'COPYING*' -o -name 'NOTICE*' | LC_ALL=C sort | xargs md5sum |
@@ -267,7 +261,7 @@ STAGES := packages kernel lint test-packages test-e2e test-guest
 SEQUENTIAL := ipam/block ipam/datastore/kubernetes pkg/underlayctl
 
 .PHONY: test
-test: PACKAGES := ca-certificates curl procps iproute2 iputils-ping nftables busybox-static bird2 frr containerd runc etcd-server etcd-client clang-14 libbpf-dev linux-libc-dev $(GUEST)
+test: PACKAGES := ca-certificates curl procps iproute2 iputils-ping nftables busybox-static bird2 frr containerd runc etcd-server etcd-client clang-14 llvm-14 libbpf-dev linux-libc-dev $(GUEST)
 test: root ## everything but the benchmarks; sets a fresh Debian machine up by itself
 	@times=
 	trap 'printf "\n== times ==\n%s" "$$times"' EXIT

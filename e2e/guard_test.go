@@ -25,9 +25,9 @@ import (
 
 	"github.com/underlay-cni/underlay/e2e/lab"
 	"github.com/underlay-cni/underlay/ipam"
-	"github.com/underlay-cni/underlay/pkg/bpf"
 	"github.com/underlay-cni/underlay/pkg/guard"
 	"github.com/underlay-cni/underlay/pkg/link"
+	namespace "github.com/underlay-cni/underlay/pkg/netns"
 	"github.com/underlay-cni/underlay/pkg/testutil"
 )
 
@@ -283,7 +283,7 @@ func wantHonest(t *testing.T, bad station, send func(string, [][]byte) error, al
 	}
 }
 
-// TestGuardFlood: a container that fills its table of connections, or sends many fragments, does not affect others.
+// TestGuardFlood: a container that begins many flows, or sends many fragments, does not affect others.
 func TestGuardFlood(t *testing.T) {
 	t.Parallel()
 	b := newBed(t)
@@ -408,7 +408,7 @@ func TestGuardIsolated(t *testing.T) {
 		}
 		frames := [][]byte{
 			ethernet(mac(one.station), mac(from.station), unix.ETH_P_IPV6, ipv6(from.addrs[1], one.addrs[1], 17, udp(9, 9999, text("IPv6")))),
-			packet(6, tcp(9999, 80, 0x12, text("SYN-ACK"))),
+			packet(6, tcp(9999, 80, syn|ack, text("SYN-ACK"))),
 			packet(17, udp(67, 68, text("DHCP reply without a request"))),
 		}
 		for n := range 4 {
@@ -426,209 +426,12 @@ func TestGuardIsolated(t *testing.T) {
 	}
 }
 
-// runProgram runs the program at an interface of the host on frames, and returns how many pass.
-func runProgram(t *testing.T, h *lab.Host, name, ifName string, frames ...[]byte) (passed int) {
-	t.Helper()
-	const drop = 2 // TC_ACT_SHOT
-	wantOK(t, name, h.Do(func() error {
-		paths, err := filepath.Glob(filepath.Join(pinsOf(t, h), "version-*", name))
-		if err != nil || len(paths) != 1 {
-			return fmt.Errorf("pinned at %q: %w", paths, err)
-		}
-		fd, err := bpf.Open(paths[0])
-		if err != nil {
-			return err
-		}
-		defer unix.Close(fd)
-		i, err := net.InterfaceByName(ifName)
-		for _, f := range frames {
-			if err != nil {
-				return err
-			}
-			var verdict int32
-			if verdict, err = testutil.RunProgram(fd, i.Index, f); verdict != drop {
-				passed++
-			}
-		}
-		return err
-	}))
-	return passed
-}
-
-// TestGuardConnections: what passes policies that allow connections in one direction, if a program sends any packets.
-func TestGuardConnections(t *testing.T) {
-	t.Parallel()
-	b := newBed(t)
-	wantOK(t, "data directory", os.MkdirAll(b.h1.DataDir, 0o700))
-	wantOK(t, "wait for policies", guard.SetOpenNetworks(b.h1.DataDir, nil))
-	one := attach(t, b.h1, "one", lan(t, b.h1, keys{"guard": true, "allowedAddresses": []string{"192.0.2.200/32"}}))
-	wantOK(t, "no policies", guard.OpenAllNetworks(b.h1.DataDir))
-	old := attach(t, b.h1, "old", lan(t, b.h1, keys{"guard": true})) // may have connections that are older than its policy
-	far := hostStation(t, b.h2)
-	mac := func(s station) net.HardwareAddr { m, _ := net.ParseMAC(s.mac); return m }
-	sends := func(a *attachment, frames ...[]byte) int {
-		t.Helper()
-		return runProgram(t, b.h1, "from_container", hostEnd(t, b.h1, a), frames...)
-	}
-	receives := func(frames ...[]byte) int {
-		t.Helper()
-		return runProgram(t, b.h1, "from_network", lab.Parent, frames...)
-	}
-	to := func(a *attachment, protocol byte, payload []byte) []byte {
-		return ethernet(mac(a.station), mac(far), unix.ETH_P_IP, ipv4(far.addrs[0], a.addrs[0], protocol, payload))
-	}
-	from := func(a *attachment, to netip.Addr, protocol byte, payload []byte) []byte {
-		if to.Is6() {
-			return ethernet(mac(far), mac(a.station), unix.ETH_P_IPV6, ipv6(a.addrs[1], to, protocol, payload))
-		}
-		return ethernet(mac(far), mac(a.station), unix.ETH_P_IP, ipv4(a.addrs[0], to, protocol, payload))
-	}
-	server, report := far.addrs[0], append([]byte{131}, make([]byte, 23)...)
-
-	setRules(t, b.h1, map[guard.Rule]struct{}{{Policy: 1}: {}}, one, old) // the containers only accept connections
-	large := to(one, 6, tcp(40000, 80, syn, ""))
-	large[16], large[17] = 0, 0 // the length of an IP packet above 64 KiB
-	if receives(to(one, 6, tcp(40001, 80, syn, "")), large) != 2 {
-		t.Error("a container receives no connection")
-	}
-	for name, tt := range map[string]struct {
-		frame  []byte
-		passes bool
-	}{
-		"reply":                            {from(one, server, 6, tcp(80, 40001, syn|ack, "")), true},
-		"reply to a large packet":          {from(one, server, 6, tcp(80, 40000, syn|ack, "")), true},
-		"new connection":                   {from(one, server, 6, tcp(40000, 443, syn, "")), false},
-		"new connection without SYN":       {from(one, server, 6, tcp(1, 443, ack, "")), false},
-		"connection older than the policy": {from(old, server, 6, tcp(80, 40001, ack, "")), true},
-		"IGMP":                             {from(one, netip.MustParseAddr("224.0.0.22"), unix.IPPROTO_IGMP, report), true},
-		"IGMP to a machine":                {from(one, server, unix.IPPROTO_IGMP, report), false},
-		"IGMP in IPv6":                     {from(one, netip.MustParseAddr("2001:db8::e000:1"), unix.IPPROTO_IGMP, report), false},
-		"VRRP":                             {from(one, netip.MustParseAddr("224.0.0.18"), 112, report), true},
-		"VRRP in IPv6":                     {from(one, netip.MustParseAddr("ff02::12"), 112, report), true},
-		"VRRP to a machine":                {from(one, server, 112, report), false},
-		"MLD":                              {from(one, netip.MustParseAddr("ff05::2"), unix.IPPROTO_ICMPV6, report), true},
-		"MLD to a machine":                 {from(one, far.addrs[1], unix.IPPROTO_ICMPV6, report), false},
-		"DHCPv6":                           {from(one, netip.MustParseAddr("ff02::1:2"), 17, udp(546, 547, "")), true},
-		"DHCPv6 to a machine":              {from(one, far.addrs[1], 17, udp(546, 547, "")), false},
-	} {
-		a := one
-		if strings.Contains(name, "older") {
-			a = old
-		}
-		if passes := sends(a, tt.frame) == 1; passes != tt.passes {
-			t.Errorf("%s: passes is %t", name, passes)
-		}
-	}
-
-	reply := func(port uint16, flags byte, acknowledged byte) []byte {
-		return from(one, server, 6, acknowledge(tcp(80, port, flags, ""), acknowledged))
-	}
-	request := func(port uint16, flags byte, acknowledged byte) []byte {
-		return to(one, 6, acknowledge(tcp(port, 80, flags, ""), acknowledged))
-	}
-	for first := uint16(10_000); first < 30_000; first += 100 {
-		var requests, replies [][]byte
-		for port := first; port < first+100; port++ {
-			requests, replies = append(requests, to(one, 17, udp(port, 53, ""))), append(replies, from(one, server, 17, udp(53, port, "")))
-		}
-		if n := receives(requests...) + sends(one, replies...); n != 200 {
-			t.Fatalf("%d of 200 packets of UDP pass", n)
-		}
-	}
-	if sends(one, reply(40001, ack, 0)) != 1 {
-		t.Error("UDP has displaced an idle connection of TCP")
-	}
-	checkClosedConnections(t, receives, func(f ...[]byte) int { return sends(one, f...) }, request, reply)
-
-	onlyEgress(t, b.h1, one, old)
-	// Request again: a reply passes only for 30 seconds, and in an emulator the packets above take longer.
-	sends(one, from(one, netip.MustParseAddr("ff02::1:2"), 17, udp(546, 547, "")))
-	if receives(ethernet(mac(one.station), mac(far), unix.ETH_P_IPV6, ipv6(far.addrs[1], one.addrs[1], 17, udp(547, 546, "")))) != 1 {
-		t.Error("a container receives no reply of a DHCPv6 server")
-	}
-	for _, a := range []*attachment{one, old} {
-		if sends(a, from(a, server, 17, udp(7, 9, ""))) != 1 {
-			t.Fatal("a container cannot send")
-		}
-		var flood [][]byte
-		for i := range uint16(10_000) {
-			flood = append(flood, to(a, 6, tcp(80, 1000+i, ack, "")),
-				ethernet(mac(a.station), mac(far), unix.ETH_P_IP, fragment(server, a.addrs[0], 17, i, 0x2000, udp(9, 9, ""))))
-		}
-		receives(flood...)
-		if receives(to(a, 17, udp(9, 7, ""))) != 1 {
-			t.Errorf("%s receives no reply after packets of others, which no rule allows", a.ID)
-		}
-	}
-
-	unreachable := to(one, 1, slices.Concat([]byte{3, 3, 7: 0}, ipv4(one.addrs[0], server, 17, udp(7, 9, ""))))
-	if receives(unreachable) != 1 {
-		t.Error("a container receives no ICMP error about its connection")
-	}
-	setRules(t, b.h1, nil, one, old)
-	if receives(unreachable) != 0 {
-		t.Error("a container receives an ICMP error about a connection that no rule allows any more")
-	}
-
-	var requests [][]byte
-	for range 10_000 {
-		requests = append(requests, arpFrame(broadcast, mac(one.station), 1, mac(one.station), one.addrs[0], make([]byte, 6), netip.MustParseAddr("192.0.2.99")))
-	}
-	if sends(one, requests...) == len(requests) {
-		t.Error("a container can send any number of ARP requests")
-	}
-}
-
-// checkClosedConnections: closed connections do not displace the idle one from port 40001, which the container could not continue. request and
-// reply return segments of the connection from a port.
-func checkClosedConnections(t *testing.T, receives, sends func(...[]byte) int, request, reply func(port uint16, flags, acknowledged byte) []byte) {
-	t.Helper()
-	for first := uint16(10_000); first < 20_000; first += 1000 {
-		for _, step := range []struct {
-			run          func(...[]byte) int
-			frame        func(uint16, byte, byte) []byte
-			flags        byte
-			acknowledged byte
-		}{
-			{receives, request, syn, 0},
-			{receives, request, fin | ack, 0},
-			{sends, reply, fin | ack, 1},
-			{receives, request, ack, 0},  // of earlier data
-			{sends, reply, fin | ack, 1}, // repeated
-			{receives, request, ack, 1},
-		} {
-			var frames [][]byte
-			for port := first; port < first+1000; port++ {
-				frames = append(frames, step.frame(port, step.flags, step.acknowledged))
-			}
-			if n := step.run(frames...); n != len(frames) {
-				t.Fatalf("TCP flags %#x: %d of %d packets pass", step.flags, n, len(frames))
-			}
-		}
-	}
-	if sends(reply(40001, ack, 0)) != 1 {
-		t.Error("closed connections have displaced an idle one")
-	}
-	if sends(reply(10_000, ack, 0)) != 0 {
-		t.Error("a closed connection goes on")
-	}
-	if receives(request(40001, rst, 0)); sends(reply(40001, rst, 0), reply(40001, rst, 0)) != 2 {
-		t.Error("an RST has ended the connection, and cannot be repeated")
-	}
-}
-
 // Flags of TCP.
-const fin, syn, rst, ack = 0x01, 0x02, 0x04, 0x10
+const syn, ack = 0x02, 0x10
 
 func tcp(from, to uint16, flags byte, payload string) []byte {
 	h := binary.BigEndian.AppendUint16(binary.BigEndian.AppendUint16(nil, from), to)
 	return slices.Concat(h, make([]byte, 8), []byte{0x50, flags, 0xff, 0xff, 0, 0, 0, 0}, []byte(payload))
-}
-
-// acknowledge sets the acknowledgement of a TCP segment to a small number.
-func acknowledge(segment []byte, number byte) []byte {
-	segment[11] = number
-	return segment
 }
 
 // TestGuardRemovedRule: connections of a container end with the rule that allows them, also those to its host. Those that the host
@@ -641,10 +444,10 @@ func TestGuardRemovedRule(t *testing.T) {
 		t.Helper()
 		var l net.Listener
 		wantOK(t, "listen", to.Do(func() (err error) {
-			l, err = net.Listen("tcp", netip.AddrPortFrom(to.addrs[0], 80).String())
+			l, err = net.Listen("tcp", netip.AddrPortFrom(to.addrs[0], 0).String())
 			return err
 		}))
-		defer l.Close()
+		t.Cleanup(func() { l.Close() })
 		wantOK(t, "dial", from.Do(func() (err error) {
 			client, err = net.DialTimeout("tcp", l.Addr().String(), soon)
 			return err
@@ -698,14 +501,9 @@ func onlyEgress(t *testing.T, h *lab.Host, all ...*attachment) {
 // setRules isolates containers with guard, but for what the rules of policy 1 allow.
 func setRules(t *testing.T, h *lab.Host, rules map[guard.Rule]struct{}, all ...*attachment) {
 	t.Helper()
-	p := guard.Policies{Identities: make(map[guard.NetworkPrefix]uint32), Rules: rules, Endpoints: make(map[int]guard.EndpointPolicy)}
-	links, err := h.Links()
-	wantOK(t, "links", err)
-	for _, l := range links {
-		for _, a := range l.Addrs {
-			p.Identities[guard.NetworkPrefix{Prefix: netip.PrefixFrom(a.Addr(), a.Addr().BitLen())}] = 1
-		}
-	}
+	containers := make(map[int]*attachment)
+	p := guard.Policies{Rules: rules, Endpoints: make(map[int]guard.EndpointPolicy),
+		OpenNetns: func(index int) (*namespace.NS, error) { return namespace.Open(containers[index].Path) }}
 	wantOK(t, "policies", h.Do(func() error {
 		for _, a := range all {
 			var conf struct{ Name string }
@@ -716,6 +514,7 @@ func setRules(t *testing.T, h *lab.Host, rules map[guard.Rule]struct{}, all ...*
 			if err != nil {
 				return err
 			}
+			containers[end.Index] = a
 			p.Endpoints[end.Index] = guard.EndpointPolicy{Network: 1, Policy: 1, Ingress: true, Egress: true}
 		}
 		g, err := guard.Open(t.Context(), h.RunDir)

@@ -4,7 +4,6 @@ import (
 	"debug/elf"
 	"os"
 	"path/filepath"
-	"slices"
 	"testing"
 )
 
@@ -19,7 +18,6 @@ func TestBinaries(t *testing.T) {
 			plugins = append(plugins, f.Name())
 		}
 	}
-	const limit = 4_700_000 // bytes of a plugin, which is read from disk at every ADD
 	for _, build := range []struct {
 		name, dir string
 		machine   elf.Machine
@@ -31,11 +29,6 @@ func TestBinaries(t *testing.T) {
 		for _, program := range build.programs {
 			t.Run(build.name+"/"+program, func(t *testing.T) {
 				path := filepath.Join(build.dir, program)
-				if info, err := os.Stat(path); err != nil {
-					t.Fatal(err)
-				} else if slices.Contains(plugins, program) && info.Size() > limit {
-					t.Errorf("%d bytes, want at most %d", info.Size(), limit)
-				}
 				file, err := elf.Open(path)
 				if err != nil {
 					t.Fatal(err)

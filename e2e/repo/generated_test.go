@@ -10,7 +10,10 @@ import (
 
 // TestGenerated: the committed eBPF programs are those of their sources.
 func TestGenerated(t *testing.T) {
-	files := map[string][]byte{"pkg/guard/guard.json": nil, "pkg/agent/enforcer/fence.o": nil}
+	files := map[string][]byte{
+		"pkg/guard/bpf_bpfel.o": nil, "pkg/guard/bpf_bpfel.go": nil,
+		"pkg/agent/enforcer/fence_bpfel.o": nil, "pkg/agent/enforcer/fence_bpfel.go": nil,
+	}
 	path := func(name string) string { return filepath.Join("../..", name) }
 	for name := range files {
 		text, err := os.ReadFile(path(name))

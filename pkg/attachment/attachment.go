@@ -71,6 +71,10 @@ type Config struct {
 	Guard bool `json:"guard"`
 	// AllowedAddresses are prefixes of addresses that a guarded container may use besides those of IPAM.
 	AllowedAddresses []string `json:"allowedAddresses"`
+	// AllowedMACs are MACs, or prefixes of MACs, that a guarded container may use besides that of its link.
+	AllowedMACs []string `json:"allowedMACs"`
+	// AllowedEtherTypes are those that a guarded container may send and receive besides ARP and IP, such as "0x88cc".
+	AllowedEtherTypes []string `json:"allowedEtherTypes"`
 	// AcceptRA lets the link take addresses and routes from router advertisements, besides
 	// those of IPAM; with guard, only routes, unless AllowedAddresses has an IPv6 prefix.
 	AcceptRA bool `json:"acceptRA"`
@@ -161,8 +165,10 @@ type call struct {
 	ipam     ipam.Config       // with BuiltinIPAM
 	ips      []cni.RequestedIP // explicitly requested
 	services []netip.Prefix
-	// allowed is AllowedAddresses, parsed.
-	allowed []netip.Prefix
+	// AllowedAddresses, AllowedMACs and AllowedEtherTypes, parsed.
+	allowed     []netip.Prefix
+	allowedMACs []ipam.MACRange
+	etherTypes  []uint16
 	// requestedMAC is the MAC in the configuration or the request; nil for none.
 	requestedMAC net.HardwareAddr
 }
@@ -191,7 +197,7 @@ func newCall(req *cni.Request, conf *Config) (*call, error) {
 	if c.services, err = ipam.ParsePrefixes("services", conf.Services); err != nil {
 		return nil, err
 	}
-	if c.allowed, err = ipam.ParsePrefixes("allowedAddresses", conf.AllowedAddresses); err != nil {
+	if err := c.parseGuard(); err != nil {
 		return nil, err
 	}
 	if err := c.validate(); err != nil {
@@ -237,12 +243,6 @@ func (c *call) validate() error {
 		return cni.ConfigErrorf("%s: not needed: the host and these containers always reach each other; remove the key", c.hostAccessKey())
 	case c.VLAN != 0 && c.LinkInContainer:
 		return cni.ConfigErrorf("vlan: %d: sub-interfaces are created on the host only, and linkInContainer is set", c.VLAN)
-	case c.Guard && t.NoGuardReason != "":
-		return cni.ConfigErrorf("guard: %s", t.NoGuardReason)
-	case c.Guard && c.LinkInContainer:
-		return cni.ConfigErrorf("guard: cannot be combined with linkInContainer: the container could remove the programs")
-	case len(c.allowed) > 0 && !c.Guard:
-		return cni.ConfigErrorf("allowedAddresses: needs guard; without it, the container may use any address")
 	case c.AcceptRA && !t.onParentL2():
 		return cni.ConfigErrorf("acceptRA: this type of link receives no router advertisements; remove the key")
 	case c.needsHostAccess() && c.LinkInContainer:

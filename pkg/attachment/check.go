@@ -17,7 +17,7 @@ import (
 )
 
 // Check compares the ledger, and the interfaces, addresses and routes in the container, with what ADD returned, and checks the host
-// end of a veth pair. It ignores changes that later plugins make but do not report in their result: the gateway and the interface of
+// end of a veth pair and its guard. It ignores changes that later plugins make but do not report in their result: the gateway and the interface of
 // the default route (Multus), which routing table a route is in (sbr, vrf) and, if mtu is not configured, a lower MTU (tuning). Routes
 // that name a table in the result are not checked.
 //
@@ -72,7 +72,7 @@ func Check(ctx context.Context, req *cni.Request, conf *Config) error {
 		// For a virtual machine, KubeVirt renames the link, and replaces it by a dummy interface with its addresses.
 		err = checkAddresses(containerNL, l, addrs)
 	} else {
-		err = c.checkInterface(containerNL, parentNL, prev, prev.Interfaces[i], addrs)
+		err = c.checkInterface(ctx, containerNL, parentNL, prev, prev.Interfaces[i], addrs)
 	}
 	if err != nil {
 		return err
@@ -88,7 +88,7 @@ func Check(ctx context.Context, req *cni.Request, conf *Config) error {
 }
 
 // checkInterface compares the interface want of prev, its addresses and its routes with the kernel.
-func (c *call) checkInterface(containerNL, parentNL *rtnl.Handle, prev *current.Result, want *current.Interface, addrs []netip.Prefix) error {
+func (c *call) checkInterface(ctx context.Context, containerNL, parentNL *rtnl.Handle, prev *current.Result, want *current.Interface, addrs []netip.Prefix) error {
 	p, err := c.findParent(parentNL, c.actualMasterName(containerNL, parentNL))
 	if err != nil {
 		return err
@@ -100,6 +100,11 @@ func (c *call) checkInterface(containerNL, parentNL *rtnl.Handle, prev *current.
 	l, err := c.checkLink(containerNL, lowerOrPeer, want)
 	if err != nil {
 		return err
+	}
+	if c.linkType.guarded {
+		if err := c.checkGuard(ctx, parentNL, lowerOrPeer); err != nil {
+			return err
+		}
 	}
 	if err := checkAddresses(containerNL, l, addrs); err != nil {
 		return err

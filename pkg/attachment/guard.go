@@ -1,10 +1,13 @@
 package attachment
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"net/netip"
 	"os"
+	"slices"
 	"time"
 
 	"github.com/underlay-cni/underlay/ipam"
@@ -30,6 +33,35 @@ func (c *Config) effectiveLinkType() LinkType {
 	t.ParentMode, t.FindOthers = "", nil
 	t.NoHostAccessReason = ""
 	return t
+}
+
+// parseGuard reads and checks the keys of guard.
+func (c *call) parseGuard() error {
+	var errs [3]error
+	c.allowed, errs[0] = ipam.ParseAllowedAddresses("allowedAddresses", c.AllowedAddresses)
+	c.allowedMACs, errs[1] = ipam.ParseMACRanges("allowedMACs", c.AllowedMACs)
+	c.etherTypes, errs[2] = ipam.ParseEtherTypes("allowedEtherTypes", c.AllowedEtherTypes)
+	if err := cmp.Or(errs[:]...); err != nil {
+		return err
+	}
+	hasOwnMAC := c.linkType.Veth == nil && !c.linkType.replacesMAC // on the network of a parent
+	switch {
+	case c.Guard && c.linkType.NoGuardReason != "":
+		return cni.ConfigErrorf("guard: %s", c.linkType.NoGuardReason)
+	case c.Guard && c.LinkInContainer:
+		return cni.ConfigErrorf("guard: cannot be combined with linkInContainer: the container could remove the programs")
+	case len(c.allowed) > 0 && !c.Guard:
+		return cni.ConfigErrorf("allowedAddresses: needs guard; without it, the container may use any address")
+	case len(c.allowedMACs) > 0 && !c.Guard:
+		return cni.ConfigErrorf("allowedMACs: needs guard; without it, the container may use any MAC address")
+	case len(c.etherTypes) > 0 && !c.Guard:
+		return cni.ConfigErrorf("allowedEtherTypes: needs guard; without it, the container may use any protocol")
+	case len(c.allowedMACs) > 0 && !hasOwnMAC:
+		return cni.ConfigErrorf("allowedMACs: the network sees only the MAC address of the host; use macvlan")
+	case len(c.etherTypes) > 0 && !hasOwnMAC:
+		return cni.ConfigErrorf("allowedEtherTypes: the host finds these containers by their IP addresses; use macvlan")
+	}
+	return nil
 }
 
 // checkGuardedParent refuses a parent that is not Ethernet, or is a port of a bridge or bond. Without guard, the kernel refuses these
@@ -65,16 +97,11 @@ func (a *attempt) enableGuard(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	e := guard.Endpoint{Index: end.Index, Mode: a.linkType.GuardMode, MAC: a.linkMAC, ReplacesMAC: a.linkType.replacesMAC, Allowed: a.allowed, AwaitPolicy: awaitsPolicy}
-	const percent = 110 // of the configured rate: this limit matters only if the container removes the qdisc of its interface
-	e.Rate = a.RuntimeConfig.Bandwidth.EgressRate / 8 * percent / 100
-	e.HasQdisc = a.RuntimeConfig.Bandwidth.IngressRate > 0
-	for _, p := range a.linkAddrs {
-		e.Addresses = append(e.Addresses, p.Addr())
+	e, err := a.guardEndpoint()
+	if err != nil {
+		return err
 	}
-	if a.linkType.Veth == nil {
-		e.Parent = a.lower
-	}
+	e.Index, e.AwaitPolicy = end.Index, awaitsPolicy
 	err = retryWhile(rtnl.ErrMACInUse, func() error {
 		g, err := guard.Load(ctx, a.client.RunDir())
 		if err != nil {
@@ -95,6 +122,52 @@ func (a *attempt) enableGuard(ctx context.Context) error {
 		a.policyIndex = end.Index
 	}
 	a.client.Notify() // also without policies: the network may have got its first one meanwhile
+	return nil
+}
+
+// guardEndpoint returns what the container may do.
+func (a *attempt) guardEndpoint() (guard.Endpoint, error) {
+	const percent = 110 // of the configured rate: this limit matters only if the container removes the qdisc of its interface
+	e := guard.Endpoint{
+		Mode: a.linkType.GuardMode, MAC: a.linkMAC, ReplacesMAC: a.linkType.replacesMAC, Addresses: a.linkAddrs,
+		Allowed: a.allowed, EtherTypes: a.etherTypes, DHCPClient: a.ipamType != BuiltinIPAM, HostAccess: a.needsHostAccess(),
+		Rate: a.RuntimeConfig.Bandwidth.EgressRate / 8 * percent / 100, HasQdisc: a.RuntimeConfig.Bandwidth.IngressRate > 0,
+	}
+	for _, r := range a.allowedMACs {
+		e.AllowedMACs = append(e.AllowedMACs, guard.MACRange(r))
+	}
+	if a.linkType.Veth != nil {
+		return e, nil
+	}
+	e.Parent = a.lower
+	// A network whose router is the host is meant to reach it.
+	var routers []netip.Addr
+	for _, addr := range a.allocated {
+		routers = append(routers, addr.Gateway)
+	}
+	if a.ipamResult != nil {
+		for _, r := range a.ipamResult.Routes {
+			routers = append(routers, addrOf(r.GW))
+		}
+	}
+	if e.HostAccess || !slices.ContainsFunc(routers, netip.Addr.IsValid) {
+		return e, nil
+	}
+	hostAddrs, err := a.parentNL.Addrs(a.lower.Index)
+	e.HostAccess = slices.ContainsFunc(hostAddrs, func(host rtnl.Addr) bool { return slices.Contains(routers, host.Addr()) })
+	return e, err
+}
+
+// checkGuard fails if a guarded container is cut off from its network, or has lost its guard.
+func (c *call) checkGuard(ctx context.Context, h *rtnl.Handle, end rtnl.Link) error {
+	g, err := guard.Load(ctx, c.client.RunDir())
+	if err != nil {
+		return err
+	}
+	defer g.Close()
+	if err := g.Check(h, end); err != nil {
+		return cni.CheckErrorf("guard: %w", err)
+	}
 	return nil
 }
 

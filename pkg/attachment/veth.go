@@ -108,7 +108,7 @@ func (c *call) checkVeth(h *rtnl.Handle) (rtnl.Link, error) {
 		return l, cni.CheckErrorf("the host's end of the veth pair: %w", err)
 	case l.Alias != alias:
 		return l, cni.CheckErrorf("the host's end of the veth pair: %q has alias %q, not %q", l.Name, l.Alias, alias)
-	case !l.Up:
+	case !l.Up && !c.linkType.guarded: // see checkGuard
 		return l, cni.CheckErrorf("the host's end of the veth pair: %q is down", l.Name)
 	case c.isRouted() && !bytes.Equal(l.MAC, link.GatewayMAC()):
 		return l, cni.CheckErrorf("the host's end of the veth pair: %q has MAC %s, and the container knows it as %s", l.Name, l.MAC, link.GatewayMAC())

@@ -3,21 +3,21 @@ package guard
 import (
 	"errors"
 	"fmt"
+	"maps"
 	"net"
 	"net/netip"
 	"os"
 	"os/exec"
 	"path/filepath"
-	"regexp"
 	"runtime"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/cilium/ebpf"
 	"github.com/google/go-cmp/cmp"
 	"golang.org/x/sys/unix"
 
-	"github.com/underlay-cni/underlay/pkg/bpf"
 	"github.com/underlay-cni/underlay/pkg/netns"
 	"github.com/underlay-cni/underlay/pkg/rtnl"
 	"github.com/underlay-cni/underlay/pkg/testutil"
@@ -28,25 +28,31 @@ func TestMain(m *testing.M) {
 	m.Run()
 }
 
-// TestReasons: each reason in guard.bpf.c has a name.
+// TestReasons: each reason of the programs has a name and an advice.
 func TestReasons(t *testing.T) {
-	source, err := os.ReadFile("guard.bpf.c")
-	if err != nil {
-		t.Fatal(err)
-	}
-	_, list, _ := strings.Cut(string(source), "enum reason {")
-	list, _, _ = strings.Cut(list, "};")
-	if n := len(regexp.MustCompile(`(?m)^\t[A-Z_]+,`).FindAllString(list, -1)); n != len(reasons) {
-		t.Errorf("%d reasons have %d names", n, len(reasons))
+	for i, r := range Reasons() {
+		if r.Name == "" || r.Advice == "" {
+			t.Errorf("reason %d is %+v", i+1, r)
+		}
 	}
 }
 
-// TestExplain: only an old kernel is a reason to boot another one.
+// TestExplain: the error names what the kernel lacks.
 func TestExplain(t *testing.T) {
-	for release, old := range map[string]bool{"4.19.0-27-amd64": true, "5.10.0-32-amd64": true, "5.13.0": false, "6.1.0-25-amd64": false} {
-		err := explain(release, unix.EPERM)
-		if strings.Contains(err.Error(), "this is Linux "+release) != old || !errors.Is(err, ErrNotSupported) || !errors.Is(err, unix.EPERM) {
-			t.Errorf("%s: %v", release, err)
+	lockdown := &ebpf.VerifierError{Cause: unix.EINVAL, Log: []string{"12: (85) call bpf_probe_read_kernel#113", "unknown func bpf_probe_read_kernel#113"}}
+	for _, tt := range []struct {
+		release string
+		err     error
+		want    string
+	}{
+		{"4.19.0-27-amd64", unix.EPERM, "this is Linux 4.19.0-27-amd64, and guard needs 5.15 or newer; boot another kernel, or remove guard"},
+		{"5.13.0", unix.EINVAL, "needs 5.15 or newer"},
+		{"5.15.0", unix.EPERM, "it needs CAP_SYS_ADMIN"},
+		{"6.1.0-25-amd64", lockdown, "lockdown=confidentiality"},
+		{"6.12.1", unix.EINVAL, "Linux 6.12.1 says: invalid argument; boot another kernel, or remove guard"},
+	} {
+		if err := explain(tt.release, tt.err); !strings.Contains(err.Error(), tt.want) || !errors.Is(err, ErrNotSupported) {
+			t.Errorf("%s, %v: %v, want %q", tt.release, tt.err, err, tt.want)
 		}
 	}
 }
@@ -84,14 +90,6 @@ func TestHiddenInit(t *testing.T) {
 	}
 }
 
-func TestTableSize(t *testing.T) {
-	for cpus, want := range map[string]uint32{"0\n": 8192, "0-31\n": 8192, "0-127\n": 32768, "0-3,64-127\n": 32768} {
-		if got, err := tableSize(cpus, 8192); got != want || err != nil {
-			t.Errorf("with the CPUs %q: %d, %v; want %d", cpus, got, err, want)
-		}
-	}
-}
-
 // newHost moves the test to a network namespace with eth1 and the host ends ul1 to ul3, and returns a loaded Guard and a handle on it.
 func newHost(t *testing.T) (*netns.NS, *Guard, *rtnl.Handle, func(name string) rtnl.Link) {
 	t.Helper()
@@ -120,70 +118,45 @@ func newHost(t *testing.T) (*netns.NS, *Guard, *rtnl.Handle, func(name string) r
 	}
 }
 
-// TestLoadFails: no descriptors remain if the kernel refuses a program.
-func TestLoadFails(t *testing.T) {
-	object, err := readObject()
-	if err != nil {
-		t.Fatal(err)
-	}
-	object.Programs[1].Code = make([]byte, 8)
-	descriptors := func() int {
-		all, err := os.ReadDir("/proc/self/fd")
-		if err != nil {
-			t.Fatal(err)
-		}
-		return len(all)
-	}
-	before := descriptors()
-	if _, err := object.Load(nil); err == nil {
-		t.Error("the kernel accepts a program without instructions")
-	}
-	if after := descriptors(); after != before {
-		t.Errorf("%d descriptors before, %d after", before, after)
-	}
-}
-
-// sizes returns the number of entries of all maps.
+// sizes returns the number of entries of the maps that Go writes, and of the memberships.
 func sizes(t *testing.T, g *Guard) map[string]int {
 	t.Helper()
-	count := func(keys int, err error) int {
-		if err != nil {
-			t.Fatal(err)
-		}
-		return keys
+	all, m := make(map[string]int), g.maps
+	for name, m := range map[string]*ebpf.Map{
+		"endpoints": m.Endpoints, "fdb": m.Fdb, "addresses": m.Addresses, "parents": m.Parents, "activities": m.Activities, "prefixes": m.SourcePrefixes,
+		"macs": m.SourceMacs, "rules": m.Rules, "identities": m.Identities, "memberships": m.Memberships, "counts": m.FlowCounts,
+	} {
+		must(t, scan(m, func(keys, _ []byte) error {
+			all[name] += len(keys) / int(m.KeySize())
+			return nil
+		}))
 	}
-	fd := func(name string) int {
-		fd, err := g.fd(name)
-		if err != nil {
-			t.Fatal(err)
-		}
-		return fd
-	}
-	all := map[string]int{
-		"endpoints": count(length[uint32](fd("endpoints"))), "fdb": count(length[macKey](fd("fdb"))), "addresses": count(length[addressKey](fd("addresses"))),
-		"members": count(length[memberKey](fd("members"))), "limits": count(length[uint32](fd("limits"))), "prefixes": count(length[prefixKey](fd("source_prefixes"))),
-		"rules": count(length[ruleKey](fd("rules"))), "identities": count(length[prefixKey](fd("identities"))), "connections": count(length[tableKey](fd("connections"))),
-	}
-	for name, n := range all {
-		if n == 0 {
-			delete(all, name)
-		}
-	}
+	all["counts"]-- // of the host
+	maps.DeleteFunc(all, func(_ string, n int) bool { return n == 0 })
 	return all
 }
 
-func length[K any](fd int) (int, error) {
-	keys, err := bpf.Keys[K](fd)
-	return len(keys), err
+func must(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+func prefixes(texts ...string) (out []netip.Prefix) {
+	for _, text := range texts {
+		out = append(out, netip.MustParsePrefix(text))
+	}
+	return out
 }
 
 // TestDelete: an endpoint leaves nothing behind but the entry of its parent.
 func TestDelete(t *testing.T) {
 	ns, g, h, link := newHost(t)
-	e := Endpoint{Parent: link("eth1"), MAC: []byte{2, 0, 0, 0, 0, 1}, Addresses: []netip.Addr{netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("2001:db8::1")}}
+	e := Endpoint{Parent: link("eth1"), MAC: []byte{2, 0, 0, 0, 0, 1}, Addresses: prefixes("192.0.2.1/24", "2001:db8::1/64")}
 	one, two := e, e
-	one.Index, two.Index, two.MAC, two.Addresses = link("ul1").Index, link("ul2").Index, []byte{2, 0, 0, 0, 0, 2}, []netip.Addr{netip.MustParseAddr("192.0.2.2")}
-	two.Allowed = []netip.Prefix{netip.MustParsePrefix("192.0.2.200/32")}
+	one.Index, two.Index, two.MAC, two.Addresses = link("ul1").Index, link("ul2").Index, []byte{2, 0, 0, 0, 0, 2}, prefixes("192.0.2.2/24")
+	two.Allowed, two.AllowedMACs = prefixes("192.0.2.200/32"), []MACRange{{[6]byte{0x52, 0x54}, 24}}
 	for range 2 { // Set can be repeated
 		for _, e := range []Endpoint{one, two} {
 			if err := g.Set(h, e); err != nil {
@@ -217,13 +190,18 @@ func TestDelete(t *testing.T) {
 	}
 	testutil.Exec(t, ns, "bridge", "fdb", "del", "02:00:00:00:00:03", "dev", "eth1", "self")
 	// As a Set that is killed before it writes to fdb.
-	if err := errors.Join(g.writeEntries(taken), h.AddReceivedMAC(taken.Parent.Index, taken.MAC), g.Delete(h, taken.Index)); err != nil {
+	var w writer
+	g.writeEntries(&w, taken)
+	if err := errors.Join(w.err, h.AddReceivedMAC(taken.Parent.Index, taken.MAC), g.Delete(h, taken.Index)); err != nil {
 		t.Fatal(err)
 	}
 	if n := filters(); n != 2 {
 		t.Errorf("the parent receives frames for %d MACs, want 2 without that of the interrupted Set", n)
 	}
-	want := map[string]int{"endpoints": 2, "fdb": 3, "addresses": 5, "members": 2, "limits": 2, "prefixes": 2}
+	want := map[string]int{"endpoints": 2, "fdb": 3, "addresses": 5, "parents": 1, "activities": 2, "counts": 2, "prefixes": 2, "macs": 1}
+	if !link("eth1").Promiscuous {
+		t.Error("the parent does not receive the frames for further MACs")
+	}
 	if diff := cmp.Diff(want, sizes(t, g)); diff != "" {
 		t.Errorf("entries of two endpoints (-want +got):\n%s", diff)
 	}
@@ -243,7 +221,10 @@ func TestDelete(t *testing.T) {
 	if n := filters(); n != 0 {
 		t.Errorf("the parent still receives frames for %d MACs", n)
 	}
-	if diff := cmp.Diff(map[string]int{"fdb": 1}, sizes(t, g)); diff != "" {
+	if link("eth1").Promiscuous {
+		t.Error("the parent is still promiscuous")
+	}
+	if diff := cmp.Diff(map[string]int{"fdb": 1, "parents": 1}, sizes(t, g)); diff != "" {
 		t.Errorf("entries without endpoints (-want +got):\n%s", diff)
 	}
 	for range 3 { // parents that exist as long as they are used
@@ -253,11 +234,11 @@ func TestDelete(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if diff := cmp.Diff(map[string]int{"fdb": 2}, sizes(t, g)); diff != "" {
+	if diff := cmp.Diff(map[string]int{"fdb": 2, "parents": 2}, sizes(t, g)); diff != "" {
 		t.Errorf("entries of deleted parents (-want +got):\n%s", diff)
 	}
 	one.Parent = link("eth1")
-	for i := range 10_000 {
+	for i := range 40_000 {
 		one.Allowed = append(one.Allowed, netip.PrefixFrom(netip.AddrFrom4([4]byte{10, 0, byte(i >> 8), byte(i)}), 32))
 	}
 	if err := g.Set(h, one); !errors.Is(err, unix.ENOSPC) {
@@ -266,7 +247,7 @@ func TestDelete(t *testing.T) {
 	if err := g.Delete(h, one.Index); err != nil {
 		t.Fatal(err)
 	}
-	if diff := cmp.Diff(map[string]int{"fdb": 2}, sizes(t, g)); diff != "" {
+	if diff := cmp.Diff(map[string]int{"fdb": 2, "parents": 2}, sizes(t, g)); diff != "" {
 		t.Errorf("entries of a Set that failed (-want +got):\n%s", diff)
 	}
 }
@@ -315,7 +296,7 @@ func TestSetPolicies(t *testing.T) {
 	if s := state(); s.AwaitsPolicy || s.Ingress || s.Egress {
 		t.Errorf("without policies: %+v", s)
 	}
-	if diff := cmp.Diff(map[string]int{"endpoints": 1, "limits": 1, "connections": 2}, sizes(t, g)); diff != "" {
+	if diff := cmp.Diff(map[string]int{"endpoints": 1, "addresses": 1, "activities": 1, "counts": 1}, sizes(t, g)); diff != "" {
 		t.Errorf("entries without policies (-want +got):\n%s", diff)
 	}
 }
@@ -367,10 +348,6 @@ func TestTooManyRules(t *testing.T) {
 func TestAllowedAddresses(t *testing.T) {
 	_, g, h, link := newHost(t)
 	index := link("ul1").Index
-	fd, err := g.fd("source_prefixes")
-	if err != nil {
-		t.Fatal(err)
-	}
 	for allowed, want := range map[string]string{
 		"::/0": "2001:db8::1 64:ff9b::1 fd00::1", "::/1": "2001:db8::1 64:ff9b::1", "::/9": "64:ff9b::1", "::/80": "", "2001:db8::/32": "2001:db8::1",
 		"0.0.0.0/0": "192.0.2.1", "192.0.2.0/24": "192.0.2.1",
@@ -381,7 +358,7 @@ func TestAllowedAddresses(t *testing.T) {
 		var got []string
 		for _, addr := range []string{"192.0.2.1", "2001:db8::1", "64:ff9b::1", "fd00::1"} {
 			a := netip.MustParseAddr(addr)
-			if _, err := bpf.Lookup[prefixKey, uint32](fd, newPrefixKey(index, netip.PrefixFrom(a, a.BitLen()))); err == nil {
+			if _, ok, _ := lookup[uint32](g.maps.SourcePrefixes, prefixKey(uint32(index), hostPrefix(a))); ok {
 				got = append(got, addr)
 			}
 		}
@@ -429,16 +406,13 @@ func TestTwoLedgers(t *testing.T) {
 func TestForeignFilter(t *testing.T) {
 	_, g, h, link := newHost(t)
 	index := link("eth1").Index
-	program, err := g.fd("from_network")
-	if err != nil {
-		t.Fatal(err)
-	}
+	program := g.programs.FromNetwork
 	for range 2 { // its own can be replaced
 		if err := setParentFilter(h, index, false, "from_network", program); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if err := h.SetFilter(index, false, filterPriority, "cil_from_netdev", program); err != nil {
+	if err := h.SetFilter(index, false, filterPriority, "cil_from_netdev", program.FD()); err != nil {
 		t.Fatal(err)
 	}
 	if err := setParentFilter(h, index, false, "from_network", program); err == nil || !strings.Contains(err.Error(), "bpf-filter-priority") {
@@ -446,51 +420,50 @@ func TestForeignFilter(t *testing.T) {
 	}
 }
 
-// otherVersion returns programs whose maps have other layouts.
-func otherVersion(t *testing.T) []byte {
+// compile returns the programs with changes of their sources, each a text and its replacement.
+func compile(t *testing.T, changes ...[2]string) []byte {
 	t.Helper()
-	text, err := os.ReadFile("guard.bpf.c")
-	if err != nil {
-		t.Fatal(err)
-	}
-	source := string(text)
-	for _, change := range [][2]string{
-		{"#define MAX_ENDPOINTS 4096", "#define MAX_ENDPOINTS 5000"},
-		{"\t__u32 flags;", "\t__u32 added[2], flags;"}, // behind the parent, which Load reads
-		{"__u32 scope;", "__u32 added, scope;"},
-		{"{FULL_ADDRESS, ", "{FULL_ADDRESS + 32, 0, "},
-		{"__be16 local_port, remote_port;", "__be16 remote_port, local_port;"},
-		{"__u32 direction; // of the first packet", "__u32 direction; __u64 added;"},
-	} {
-		if !strings.Contains(source, change[0]) {
-			t.Fatalf("guard.bpf.c has no %q", change[0])
-		}
-		source = strings.ReplaceAll(source, change[0], change[1])
-	}
 	dir := t.TempDir()
-	file, object := filepath.Join(dir, "guard.bpf.c"), filepath.Join(dir, "guard.json")
-	if err := os.WriteFile(file, []byte(source), 0o600); err != nil {
-		t.Fatal(err)
+	files, err := os.ReadDir("bpf")
+	must(t, err)
+	found := make(map[string]bool)
+	for _, f := range files {
+		text, err := os.ReadFile(filepath.Join("bpf", f.Name()))
+		must(t, err)
+		source := string(text)
+		for _, change := range changes {
+			found[change[0]] = found[change[0]] || strings.Contains(source, change[0])
+			source = strings.ReplaceAll(source, change[0], change[1])
+		}
+		must(t, os.WriteFile(filepath.Join(dir, f.Name()), []byte(source), 0o600))
 	}
-	const generator = "../bpf/generate.go"
-	if _, err := os.Stat(generator); err != nil { // a change of the file invalidates the cached test result
-		t.Fatal(err)
+	for text, ok := range found {
+		if !ok {
+			t.Fatalf("the programs have no %q", text)
+		}
 	}
-	if out, err := exec.Command("go", "run", generator, file, object).CombinedOutput(); err != nil {
-		t.Fatalf("generate: %v\n%s", err, out)
+	clang := exec.Command("clang-14", "-O2", "-g", "-target", "bpfel", "-mcpu=v3", "-I/usr/include/x86_64-linux-gnu", "-I/usr/include/aarch64-linux-gnu", "-c", "guard.c")
+	clang.Dir = dir
+	if out, err := clang.CombinedOutput(); err != nil {
+		t.Fatalf("clang-14: %v\n%s", err, out)
 	}
-	text, err = os.ReadFile(object)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return text
+	object, err := os.ReadFile(filepath.Join(dir, "guard.o"))
+	must(t, err)
+	return object
 }
 
 // TestUpgrade: containers keep their connections and their protection when another version replaces the programs and the layouts of the maps.
 // New containers reach them. Links that are gone do not matter.
 func TestUpgrade(t *testing.T) {
-	versions := [][]byte{otherVersion(t), compiled}
-	defer func() { compiled = versions[1] }()
+	versions := [][]byte{
+		compile(t, [2]string{"#define MAX_RECORDS 256", "#define MAX_RECORDS 200"}), // the same maps
+		compile(t, [2]string{"struct endpoint, MAX_ENDPOINTS, 0)", "struct endpoint, 5000, 0)"},
+			[2]string{"enum flow_class class;", "enum flow_class class; __u64 added;"},
+			[2]string{"__be16 local_port, remote_port;", "__be16 remote_port, local_port;"},
+			[2]string{"__u32 scope;     //", "__u32 added, scope; //"}, [2]string{"{FULL_ADDRESS, ", "{FULL_ADDRESS + 32, 0, "}),
+		_BpfBytes,
+	}
+	defer func() { _BpfBytes = versions[2] }()
 	host, _, h, link := newHost(t)
 	runDir := t.TempDir()
 	g, err := Load(t.Context(), runDir)
@@ -507,7 +480,7 @@ func TestUpgrade(t *testing.T) {
 	testutil.Exec(t, far, "ip", "addr", "add", "192.0.2.20/24", "dev", "wire")
 	testutil.Batch(t, host, "ip", "link set eth1 up\nlink set ul1 up\nlink set ul2 up")
 	endpoint := func(name string, number byte) Endpoint {
-		return Endpoint{Index: link(name).Index, Parent: link("eth1"), MAC: []byte{2, 0, 0, 0, 0, number}, Addresses: []netip.Addr{netip.AddrFrom4([4]byte{192, 0, 2, 10 + number})}}
+		return Endpoint{Index: link(name).Index, Parent: link("eth1"), MAC: []byte{2, 0, 0, 0, 0, number}, Addresses: prefixes(fmt.Sprintf("192.0.2.%d/24", 10+number))}
 	}
 	one, gone := endpoint("ul1", 1), endpoint("ul3", 3)
 	one.Allowed = []netip.Prefix{netip.MustParsePrefix("192.0.2.200/32")}
@@ -533,7 +506,7 @@ func TestUpgrade(t *testing.T) {
 		if err != nil || !ok {
 			t.Fatalf("state: %v, found %v", err, ok)
 		}
-		s.Drops = nil
+		s.Drops, s.Groups, s.Flows = nil, nil, 0
 		return s
 	}
 	before := state()
@@ -542,7 +515,7 @@ func TestUpgrade(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	// Without its state, the connection would seem to be one that the container began, which has the higher port.
+	// Without its flow, the container could not go on with the connection.
 	var listener net.Listener
 	if err := old.Do(func() (err error) { listener, err = net.Listen("tcp", ":40000"); return err }); err != nil {
 		t.Fatal(err)
@@ -568,7 +541,7 @@ func TestUpgrade(t *testing.T) {
 	defer server.Close()
 	for i, version := range versions {
 		g.Close()
-		compiled = version
+		_BpfBytes = version
 		if _, err := Open(t.Context(), runDir); !errors.Is(err, ErrOtherVersion) {
 			t.Errorf("version %d: Open before Load: %v", i, err)
 		}

@@ -2,7 +2,6 @@ package guard
 
 import (
 	"context"
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -10,24 +9,35 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"strconv"
 	"strings"
+	"sync"
 	"time"
 
-	"golang.org/x/sys/unix"
+	"github.com/cilium/ebpf"
 
-	"github.com/underlay-cni/underlay/pkg/bpf"
 	"github.com/underlay-cni/underlay/pkg/fileutil"
+	"github.com/underlay-cni/underlay/pkg/netns"
 )
 
 // Policies are the rules of all endpoints. Package policy of the agent compiles them, and explains identities.
 type Policies struct {
-	// Identities of addresses, by network. Networks are numbered from 1; network 0 has the node's own addresses, since policies do not apply
-	// to the node.
+	// Identities of addresses, by network.
 	Identities map[NetworkPrefix]uint32
-	Rules      map[Rule]struct{}
+	// Owners are the containers of this host that have addresses in Identities.
+	Owners map[NetworkPrefix]Owner
+	Rules  map[Rule]struct{}
 	// Endpoints by the index of the host end, also those without policies.
 	Endpoints map[int]EndpointPolicy
+	// OpenNetns opens the network namespace of an endpoint. When a running container gets its first policy, its sockets show which side
+	// began its connections. If OpenNetns is nil, the next packet of each counts as the first.
+	OpenNetns func(index int) (*netns.NS, error)
+}
+
+// Owner is a container of this host. Its address has the identity Unselected as soon as the container is gone, also without an agent.
+type Owner struct {
+	// Index is that of the host end.
+	Index      int
+	Unselected uint32
 }
 
 // MaxIdentities and MaxRules are how many Policies can have. An identity is needed for each address of a pod that a selector selects, on all
@@ -61,69 +71,65 @@ type Rule struct {
 	PortBits uint8
 }
 
-type ruleKey struct {
-	Bits, Policy, Identity uint32
-	Direction, Protocol    uint8
-	Port                   [2]byte // in network byte order
-}
-
-// Bits of a ruleKey.
+// Bits of a bpfRuleKey.
 const upToDirection, upToProtocol = 64 + 8, 64 + 16
 
-func (r Rule) key() (k ruleKey) {
-	k = ruleKey{Bits: upToProtocol + uint32(r.PortBits), Policy: r.Policy, Identity: r.Identity, Direction: 1, Protocol: r.Protocol}
+func (r Rule) key() bpfRuleKey {
+	k := bpfRuleKey{Prefixlen: upToProtocol + uint32(r.PortBits), Policy: r.Policy, Identity: r.Identity, Direction: uint8(bpfDirectionINGRESS), Protocol: r.Protocol, Port: swap(r.Port)}
 	if r.Protocol == 0 {
-		k.Bits = upToDirection
+		k.Prefixlen = upToDirection
 	}
 	if r.Egress {
-		k.Direction = 0
+		k.Direction = uint8(bpfDirectionEGRESS)
 	}
-	binary.BigEndian.PutUint16(k.Port[:], r.Port)
 	return k
 }
 
-func (k ruleKey) rule() Rule {
-	r := Rule{Policy: k.Policy, Identity: k.Identity, Egress: k.Direction == 0, Protocol: k.Protocol, Port: binary.BigEndian.Uint16(k.Port[:])}
+// rule is the reverse of Rule.key. ok is false for an entry that only says that there is some rule.
+func (k bpfRuleKey) rule() (r Rule, ok bool) {
+	r = Rule{Policy: k.Policy, Identity: k.Identity, Egress: k.Direction == uint8(bpfDirectionEGRESS), Protocol: k.Protocol, Port: swap(k.Port)}
 	if k.Protocol != 0 {
-		r.PortBits = uint8(k.Bits - upToProtocol)
+		r.PortBits = uint8(k.Prefixlen - upToProtocol)
 	}
-	return r
+	return r, k.Direction&uint8(bpfDirectionSOME_RULE) == 0
 }
 
 // entries returns the contents of the maps rules and identities.
-func (p Policies) entries() (rules map[ruleKey]uint32, identities map[prefixKey]uint32) {
-	rules, identities = make(map[ruleKey]uint32, len(p.Rules)), make(map[prefixKey]uint32, len(p.Identities))
+func (p Policies) entries() (rules map[bpfRuleKey]uint32, identities map[bpfPrefixKey]bpfIdentity) {
+	rules, identities = make(map[bpfRuleKey]uint32, len(p.Rules)), make(map[bpfPrefixKey]bpfIdentity, len(p.Identities))
 	for r := range p.Rules {
-		rules[r.key()] = 1
+		k := r.key()
+		rules[k] = 1
+		rules[bpfRuleKey{Prefixlen: upToDirection, Policy: k.Policy, Identity: k.Identity, Direction: k.Direction | uint8(bpfDirectionSOME_RULE)}] = 1
 	}
 	for n, identity := range p.Identities {
-		identities[newPrefixKey(int(n.Network), n.Prefix)] = identity
+		owner := p.Owners[n]
+		identities[prefixKey(n.Network, n.Prefix)] = bpfIdentity{Number: identity, Index: uint32(owner.Index), Unselected: owner.Unselected}
 	}
 	return rules, identities
 }
 
-// SetPolicies makes the maps equal to p. Meanwhile each packet is checked by the old or the new rules. Connections that no rule allows any
+// SetPolicies makes the maps equal to p. Meanwhile each packet is checked by the old or the new rules. Flows that no rule allows any
 // more are cut off. If the rules cannot be written, the old ones still apply. last are the policies that the last call has written; nil if
 // SetPolicies has to read the maps, which takes longer.
 func (g *Guard) SetPolicies(p Policies, last *Policies) error {
-	var oldRules map[ruleKey]uint32
-	var oldIdentities map[prefixKey]uint32
+	var oldRules map[bpfRuleKey]uint32
+	var oldIdentities map[bpfPrefixKey]bpfIdentity
 	var err1, err2 error
 	if last != nil {
 		oldRules, oldIdentities = last.entries()
 	} else {
-		oldRules, err1 = read[ruleKey](g, "rules")
-		oldIdentities, err2 = read[prefixKey](g, "identities")
+		oldRules, err1 = entries[bpfRuleKey, uint32](g.maps.Rules)
+		oldIdentities, err2 = entries[bpfPrefixKey, bpfIdentity](g.maps.Identities)
 	}
-	newRules, newIdentities := p.entries()
-	rules, err3 := compare("rules", MaxRules, oldRules, newRules)
-	identities, err4 := compare("identities", MaxIdentities, oldIdentities, newIdentities)
-	if err := errors.Join(err1, err2, err3, err4); err != nil {
+	if err := errors.Join(err1, err2, checkSize("rules", len(p.Rules), MaxRules), checkSize("identities", len(p.Identities), MaxIdentities)); err != nil {
 		return fmt.Errorf("network policies: %w", err)
 	}
-	w := writer{g: g}
+	newRules, newIdentities := p.entries()
+	rules, identities := compare(g.maps.Rules, oldRules, newRules), compare(g.maps.Identities, oldIdentities, newIdentities)
+	var w writer
 	if !rules.fits || !identities.fits {
-		// A map has no room for both the old and the new entries, so the old ones go first, and new connections fail until the new ones
+		// A map has no room for both the old and the new entries, so the old ones go first, and new flows fail until the new ones
 		// apply. Rules go before identities: without its identity, an address that an ipBlock excepts would match the enclosing block,
 		// which a rule allows.
 		rules.deleteOld(&w)
@@ -134,39 +140,34 @@ func (g *Guard) SetPolicies(p Policies, last *Policies) error {
 	if w.err != nil {
 		return fmt.Errorf("network policies: %w", w.err) // an endpoint with a part of its identities could allow too much
 	}
-	errs := []error{g.setEndpoints(p, false)}
+	changed, err := g.setEndpoints(p)
 	identities.deleteOld(&w)
 	rules.deleteOld(&w)
-	errs = append(errs, w.err)
-	if rules.differs() || identities.differs() { // last, so that connections are checked by the new rules
-		errs = append(errs, g.setEndpoints(p, true))
+	// An earlier call may have failed before this step.
+	if changed || rules.differs() || identities.differs() || last == nil {
+		err = errors.Join(err, g.recheckFlows())
 	}
-	return errors.Join(errs...)
+	return errors.Join(err, w.err)
+}
+
+func checkSize(name string, n, limit int) error {
+	if n > limit {
+		return fmt.Errorf("%d %s are too many: the eBPF map can have %d; use fewer policies, ports or ipBlocks. Until then, the last policies apply", n, name, limit)
+	}
+	return nil
 }
 
 // difference is what has to be written to a map, and what has to be deleted from it.
-type difference[K comparable] struct {
-	name string
-	new  map[K]uint32
+type difference[K, V comparable] struct {
+	m    *ebpf.Map
+	new  map[K]V
 	old  []K
 	fits bool // the map has room for both
 }
 
-// read returns the entries of a map.
-func read[K comparable](g *Guard, name string) (map[K]uint32, error) {
-	fd, err := g.fd(name)
-	if err != nil {
-		return nil, err
-	}
-	return bpf.Entries[K, uint32](fd)
-}
-
-// compare returns the difference between two contents of a map. It fails if the map has no room for the new one.
-func compare[K comparable](name string, limit int, from, to map[K]uint32) (d difference[K], err error) {
-	if len(to) > limit {
-		return d, fmt.Errorf("%d %s are too many: the eBPF map can have %d; use fewer policies, ports or ipBlocks. Until then, the last policies apply", len(to), name, limit)
-	}
-	d = difference[K]{name: name, new: make(map[K]uint32)}
+// compare returns the difference between two contents of a map.
+func compare[K, V comparable](m *ebpf.Map, from, to map[K]V) difference[K, V] {
+	d := difference[K, V]{m: m, new: make(map[K]V)}
 	for k, value := range to {
 		if old, ok := from[k]; !ok || old != value {
 			d.new[k] = value
@@ -177,121 +178,65 @@ func compare[K comparable](name string, limit int, from, to map[K]uint32) (d dif
 			d.old = append(d.old, k)
 		}
 	}
-	d.fits = len(d.old)+len(to) <= limit
-	return d, nil
+	d.fits = len(d.old)+len(to) <= int(m.MaxEntries())
+	return d
 }
 
-func (d difference[K]) differs() bool { return len(d.new)+len(d.old) > 0 }
+func (d difference[K, V]) differs() bool { return len(d.new)+len(d.old) > 0 }
 
-func (d difference[K]) writeNew(w *writer) {
+func (d difference[K, V]) writeNew(w *writer) {
 	for k, value := range d.new {
-		update(w, d.name, k, value)
+		w.put(d.m, &k, &value)
 	}
 }
 
-func (d difference[K]) deleteOld(w *writer) {
+func (d difference[K, V]) deleteOld(w *writer) {
 	for _, k := range d.old {
-		remove(w, d.name, k)
+		w.delete(d.m, &k)
 	}
 }
 
-// guessFor is how long after the first policy of an endpoint the programs guess which side began a connection that they have not seen before.
-const guessFor = time.Minute
-
-// setEndpoints writes the policies of the endpoints in p. Others are newer than p. recheck: connections that were allowed are checked
-// again.
-func (g *Guard) setEndpoints(p Policies, recheck bool) error {
-	fd, err := g.fd("endpoints")
-	if err != nil {
-		return err
-	}
-	all, err := bpf.Keys[uint32](fd)
-	if err != nil {
-		return err
-	}
-	var errs []error
-	for _, index := range all {
-		old, err := bpf.Lookup[uint32, endpoint](fd, index)
-		if err != nil {
-			continue // deleted meanwhile
-		}
+// setEndpoints writes the policies of the endpoints in p. Others are newer than p.
+func (g *Guard) setEndpoints(p Policies) (changed bool, err error) {
+	all, err := entries[uint32, bpfEndpoint](g.maps.Endpoints)
+	errs := []error{err}
+	hostConnections := sync.OnceValues(connections)
+	for index, old := range all {
 		want, ok := p.Endpoints[int(index)]
 		if !ok {
 			continue
 		}
-		isolated := uint32(0)
+		e := old
+		e.Network, e.Policy, e.Flags = want.Network, want.Policy, e.Flags&^(bpfFlagPOLICIES|bpfFlagAWAITS_POLICY)
 		if want.Egress {
-			isolated |= egressPolicy
+			e.Flags |= bpfFlagEGRESS_POLICY
 		}
 		if want.Ingress {
-			isolated |= ingressPolicy
-		}
-		e := old
-		e.Network, e.Policy, e.Flags = want.Network, want.Policy, e.Flags&^policyFlags|isolated
-		if old.Flags&policyFlags == 0 && isolated != 0 {
-			var now unix.Timespec
-			errs = append(errs, unix.ClockGettime(unix.CLOCK_MONOTONIC, &now))
-			e.GuessUntil = uint64(now.Nano() + guessFor.Nanoseconds())
-		}
-		if e != old || recheck && isolated != 0 || e.Revision == 0 {
-			e.Revision++
+			e.Flags |= bpfFlagINGRESS_POLICY
 		}
 		if e == old {
 			continue
 		}
-		if isolated != 0 {
-			errs = append(errs, g.ensureConnections(index))
+		changed = true
+		write := func() error { return put(g.maps.Endpoints, index, &e, ebpf.UpdateExist) }
+		if p.OpenNetns == nil || old.Flags&bpfFlagPOLICIES != 0 || e.Flags&bpfFlagPOLICIES == 0 {
+			errs = append(errs, write())
+			continue
 		}
-		errs = append(errs, bpf.Update(fd, index, e))
-	}
-	return errors.Join(errs...)
-}
-
-// A container has room for at least so many connections of TCP, and of other protocols.
-const tcpConnections, otherConnections = 6144, 2048
-
-// tableSize returns how many connections a table has room for: the larger of least and 256 for each CPU, since the kernel reserves 128 free
-// entries of an LRU map for each. cpus are the possible ones, such as 0-63.
-func tableSize(cpus string, least uint32) (uint32, error) {
-	cpus = strings.TrimSpace(cpus)
-	last, err := strconv.ParseUint(cpus[strings.LastIndexAny(cpus, "-,")+1:], 10, 16)
-	return max(least, 256*uint32(last+1)), err
-}
-
-// ensureConnections creates the tables of connections of an endpoint. Without them, nothing passes.
-func (g *Guard) ensureConnections(index uint32) error {
-	return errors.Join(g.ensureTable(tableKey{index, 1}, tcpConnections), g.ensureTable(tableKey{index, 0}, otherConnections))
-}
-
-func (g *Guard) ensureTable(key tableKey, least uint32) error {
-	fd, err := g.fd("connections")
-	if err != nil {
-		return err
-	}
-	if _, err := bpf.Lookup[tableKey, uint32](fd, key); !errors.Is(err, bpf.ErrNotFound) {
-		return err
-	}
-	if g.object == nil {
-		object, err := readObject()
-		if err != nil {
-			return err
+		ns, err := p.OpenNetns(int(index))
+		if err != nil { // the policy applies all the same
+			if errs = append(errs, write()); !errors.Is(err, netns.ErrGone) {
+				errs = append(errs, err)
+			}
+			continue
 		}
-		g.object = &object
+		// Before the policy applies, so that no packet of an old connection is lost, and after, for those that began in between.
+		host, err := hostConnections()
+		seeded := make(map[socket]bool)
+		errs = append(errs, err, g.seedFlows(index, e, ns, host, seeded), write(), g.seedFlows(index, e, ns, host, seeded))
+		ns.Close()
 	}
-	cpus, err := os.ReadFile("/sys/devices/system/cpu/possible")
-	if err != nil {
-		return fmt.Errorf("the number of processors, for the size of tables: %w; is sysfs mounted?", err)
-	}
-	size, err := tableSize(string(cpus), least)
-	if err != nil {
-		return err
-	}
-	table, err := g.object.CreateInner("connections", size)
-	if err != nil {
-		return err
-	}
-	defer unix.Close(table)
-	return bpf.Update(fd, key, uint32(table))
+	return changed, errors.Join(errs...)
 }
 
 // openNetworks is the file with the networks that have no policies. If it exists, new endpoints on others wait for theirs.
@@ -328,14 +273,14 @@ func MayHavePolicies(dataDir, network string) (bool, error) {
 func WaitPolicy(ctx context.Context, runDir string, index int, timeout time.Duration) error {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	fd, err := bpf.Open(filepath.Join(pinsOf(runDir), "endpoints"))
+	endpoints, err := ebpf.LoadPinnedMap(filepath.Join(pinsOf(runDir), "maps", bpfMapEndpoints), nil)
 	if err != nil {
 		return err
 	}
-	defer unix.Close(fd)
+	defer endpoints.Close()
 	for {
-		e, err := bpf.Lookup[uint32, endpoint](fd, uint32(index))
-		if err != nil || e.Revision != 0 {
+		e, _, err := lookup[bpfEndpoint](endpoints, uint32(index))
+		if err != nil || e.Flags&bpfFlagAWAITS_POLICY == 0 {
 			return err
 		}
 		select {

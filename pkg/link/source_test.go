@@ -10,11 +10,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/cilium/ebpf"
 	"github.com/containernetworking/plugins/pkg/ns"
 	"golang.org/x/sys/unix"
-
-	"github.com/underlay-cni/underlay/pkg/bpf"
-	"github.com/underlay-cni/underlay/pkg/testutil"
 )
 
 // frame returns the headers of an IPv6 packet with this source.
@@ -42,14 +40,14 @@ func TestSourceCheck(t *testing.T) {
 			[]string{"fd05::8", "fd05::1:0:7", "fd05:0:1::7", "fc05::7", "2001:db8:ff80::1", "2001:db9:ff00::", "fd06::2:0:0:0:9", "::1", "fec0::1", "::7"}},
 		{nil, []string{"::", "fe80::1", "192.0.2.1"}, []string{"fd05::7"}},
 	} {
-		fd, err := bpf.Program{Name: "test", Type: unix.BPF_PROG_TYPE_SCHED_CLS, Code: assemble(sourceCheck(tt.from))}.Load(0, nil)
+		program, err := sourceCheck(tt.from)
 		if err != nil {
 			t.Fatal(err)
 		}
-		defer unix.Close(fd)
+		defer program.Close()
 		for verdict, list := range map[int32][]string{-1: tt.passes, 2: tt.dropped} {
 			for _, source := range list {
-				if got, err := testutil.RunProgram(fd, 0, frame(source)); got != verdict || err != nil {
+				if got, err := program.Run(&ebpf.RunOptions{Data: frame(source)}); int32(got) != verdict || err != nil {
 					t.Errorf("from %s, with %s: %d, %v; want %d", source, tt.from, got, err, verdict)
 				}
 			}
@@ -82,11 +80,11 @@ func TestFilterIPv6SourcesRefused(t *testing.T) {
 // TestFilterIPv6SourcesByTC: without tcx, a filter of tc drops the same packets, also beside a program of package guard.
 func TestFilterIPv6SourcesByTC(t *testing.T) {
 	t.Parallel()
-	load := func(from ...netip.Prefix) int {
-		fd, err := bpf.Program{Name: "test", Type: unix.BPF_PROG_TYPE_SCHED_CLS, Code: assemble(sourceCheck(from))}.Load(0, nil)
+	load := func(from ...netip.Prefix) *ebpf.Program {
+		program, err := sourceCheck(from)
 		must(t, err)
-		t.Cleanup(func() { unix.Close(fd) })
-		return fd
+		t.Cleanup(func() { program.Close() })
+		return program
 	}
 	host, pod := newSpace(t), newSpace(t)
 	_, err := Veth{}.Create(host.h, Target{Name: "eth0", NetnsFd: pod.fd(), Peer: "ulpeer"})
@@ -109,7 +107,7 @@ func TestFilterIPv6SourcesByTC(t *testing.T) {
 	if program, _, err := host.h.FilterProgram(index, false); program != 0 || err != nil {
 		t.Errorf("package guard takes program %d for its own: %v", program, err)
 	}
-	must(t, host.h.SetFilter(index, false, 1, "guard", load(netip.MustParsePrefix("fd00::/8"))))
+	must(t, host.h.SetFilter(index, false, 1, "guard", load(netip.MustParsePrefix("fd00::/8")).FD()))
 	if program, _, err := host.h.FilterProgram(index, false); program == 0 || err != nil {
 		t.Errorf("the program of package guard is not found: %v", err)
 	}

@@ -15,6 +15,8 @@ var (
 	ErrNotFound = errors.New("no such interface")
 	// ErrMACInUse is returned if the parent, or another link on it, has the MAC.
 	ErrMACInUse = errors.New("MAC address is in use on the parent")
+	// ErrFilterFull is returned if the filter of a NIC has no room for a MAC, or its driver does not let programs change it.
+	ErrFilterFull = errors.New("the NIC cannot filter by another MAC address")
 )
 
 // MaxName is the length of the longest interface name, IFNAMSIZ without its NUL.
@@ -34,6 +36,8 @@ type Link struct {
 	// (IFF_LOWER_UP); a link that is down has no carrier.
 	Up, Carrier bool
 	Loopback    bool
+	// Promiscuous: it was set so, as by `ip link set promisc on`.
+	Promiscuous bool
 	// Ethernet: macvlan, ipvlan and 802.1q links can have it as their parent.
 	// Broadcast: neighbours are found by ARP or neighbour discovery. NoARP: ARP is
 	// switched off.
@@ -162,6 +166,13 @@ func (h *Handle) SetLink(index int, flags uint32, attrs ...*nl.RtAttr) error {
 	return h.Execute(req)
 }
 
+// ClearFlags clears flags (unix.IFF_...) of a link.
+func (h *Handle) ClearFlags(index int, flags uint32) error {
+	req := LinkRequest(unix.RTM_SETLINK, index)
+	req.Data[0].(*nl.IfInfomsg).Change = flags
+	return h.Execute(req)
+}
+
 // SetUp brings a link up, and sets its alias and MAC unless they are empty, in one
 // message. With an alias, it also resets the link's group to the default one. A passthru
 // macvlan passes its MAC on to its parent. The error wraps ErrMACInUse if that is the reason.
@@ -286,7 +297,7 @@ func parseLink(b []byte) (l Link, err error) {
 	msg := nl.DeserializeIfInfomsg(b)
 	has := func(flag uint32) bool { return msg.Flags&flag != 0 }
 	l.Index, l.Up, l.Carrier, l.NoARP = int(msg.Index), has(unix.IFF_UP), has(unix.IFF_LOWER_UP), has(unix.IFF_NOARP)
-	l.Loopback = has(unix.IFF_LOOPBACK)
+	l.Loopback, l.Promiscuous = has(unix.IFF_LOOPBACK), has(unix.IFF_PROMISC)
 	l.Ethernet = msg.Type == unix.ARPHRD_ETHER && !l.Loopback
 	l.Broadcast = has(unix.IFF_BROADCAST) && !has(unix.IFF_LOOPBACK|unix.IFF_POINTOPOINT|unix.IFF_NOARP)
 	attrs, err := Attributes(b[unix.SizeofIfInfomsg:])

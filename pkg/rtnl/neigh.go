@@ -91,9 +91,7 @@ func (h *Handle) DeleteNeigh(index int, addr netip.Addr) error {
 
 // AddReceivedMAC makes a link receive frames for another MAC, which its NIC would filter out. A macvlan does the same for its parent. The
 // command is `bridge fdb add MAC dev LINK self permanent`. The error wraps ErrMACInUse if the link receives them already, such as for a macvlan.
-//
-// If the filter of the NIC is full, or its driver does not let programs change it, the link becomes promiscuous, and remains so: an
-// administrator may have set that, too.
+// It wraps ErrFilterFull if the link has to be promiscuous instead.
 func (h *Handle) AddReceivedMAC(index int, mac net.HardwareAddr) error {
 	entry := receivedMAC(index, mac)
 	flags := unix.NLM_F_CREATE | unix.NLM_F_EXCL
@@ -108,7 +106,7 @@ func (h *Handle) AddReceivedMAC(index int, mac net.HardwareAddr) error {
 	case errors.Is(err, unix.EEXIST):
 		err = ErrMACInUse
 	case errors.Is(err, unix.ENOMEM), errors.Is(err, unix.ENOSPC), errors.Is(err, unix.EOPNOTSUPP):
-		err = h.SetLink(index, unix.IFF_PROMISC)
+		err = ErrFilterFull
 	}
 	if err != nil {
 		return fmt.Errorf("receive frames for %s on link %d: %w", mac, index, err)

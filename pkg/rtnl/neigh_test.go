@@ -3,7 +3,6 @@ package rtnl
 import (
 	"errors"
 	"net"
-	"slices"
 	"strings"
 	"testing"
 
@@ -20,24 +19,21 @@ link add br0 up type bridge`)
 	testutil.Exec(t, s.ns, "bridge", "fdb", "add", mac(7).String(), "dev", "port", "master", "dynamic") // as the bridge learns it
 	testutil.Exec(t, s.ns, "bridge", "fdb", "add", mac(8).String(), "dev", "port", "master", "static")
 	for _, tt := range []struct {
-		link           string
-		mac            net.HardwareAddr
-		err            error
-		entry, promisc bool
+		link  string
+		mac   net.HardwareAddr
+		err   error
+		entry bool
 	}{
-		{"eth1", mac(7), nil, true, false},
-		{"eth1", mac(7), ErrMACInUse, true, false},
-		{"br0", mac(7), nil, true, false},
-		{"br0", mac(7), ErrMACInUse, true, false},
-		{"br0", mac(8), ErrMACInUse, false, false},
-		{"macvlan", mac(7), nil, false, true}, // its driver changes no filter, as some of NICs
+		{"eth1", mac(7), nil, true},
+		{"eth1", mac(7), ErrMACInUse, true},
+		{"br0", mac(7), nil, true},
+		{"br0", mac(7), ErrMACInUse, true},
+		{"br0", mac(8), ErrMACInUse, false},
+		{"macvlan", mac(7), ErrFilterFull, false}, // its driver changes no filter, as some of NICs
 	} {
 		index := s.link(t, tt.link).Index
 		if err := s.h.AddReceivedMAC(index, tt.mac); !errors.Is(err, tt.err) {
 			t.Errorf("%s, %s: %v, want %v", tt.link, tt.mac, err, tt.err)
-		}
-		if promisc := slices.Contains(s.show(t, tt.link).Flags, "PROMISC"); promisc != tt.promisc {
-			t.Errorf("%s: promiscuous is %t", tt.link, promisc)
 		}
 		if entry := strings.Contains(testutil.Exec(t, s.ns, "bridge", "fdb", "show", "dev", tt.link), tt.mac.String()); entry != tt.entry {
 			t.Errorf("%s has an entry for %s: %t", tt.link, tt.mac, entry)

@@ -14,7 +14,7 @@ import (
 func (h *Handle) SetRate(index int, rate, burst uint64) error {
 	const (
 		ethernet  = 1         // TC_LINKLAYER_ETHERNET: the kernel needs no table of rates
-		minBurst  = 128 << 10 // the largest packet of TCP segmentation offload twice; smaller bursts would split it (as in guard.bpf.c)
+		minBurst  = 128 << 10 // the largest packet of TCP segmentation offload twice; smaller bursts would split it (as in pkg/guard/bpf/rate.h)
 		handle    = 1 << 16
 		perSecond = 40         // periods of 25 ms
 		root      = 0xffffffff // TC_H_ROOT

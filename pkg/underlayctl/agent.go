@@ -23,8 +23,8 @@ type statusView struct {
 	Agent string `json:"agent,omitempty"`
 	*api.Status
 	Attachments int `json:"attachments"`
-	// Guard says what the guard of containers does not prevent.
-	Guard     string         `json:"guard,omitempty"`
+	// Guard says what the guard of containers does not prevent, and what it cannot deliver.
+	Guard     []string       `json:"guard,omitempty"`
 	Addresses map[string]int `json:"addresses"`
 }
 
@@ -45,7 +45,7 @@ reach the datastore. On Kubernetes, it is also 1 if pods cannot have secondary n
 				return err
 			}
 			v.Attachments, v.Addresses = info.Attachments, info.Addresses
-			if v.Guard, err = guardProblem(); err != nil {
+			if v.Guard, err = a.guardProblems(cmd.Context()); err != nil {
 				return err
 			}
 			client := a.agent()
@@ -81,7 +81,9 @@ func (v statusView) print(t *table) {
 	}
 	t.Field("Attachments", v.Attachments)
 	t.Field("Addresses", fmt.Sprintf("%d allocated, %d in cooldown, %d quarantined", v.Addresses["allocated"], v.Addresses["cooldown"], v.Addresses["quarantined"]))
-	t.Field("Guard", v.Guard)
+	for _, problem := range v.Guard {
+		t.Field("Guard", problem)
+	}
 	if v.Status == nil {
 		return
 	}

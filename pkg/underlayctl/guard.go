@@ -1,11 +1,10 @@
 package main
 
 import (
+	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"net/netip"
-	"slices"
 
 	"github.com/spf13/cobra"
 	"golang.org/x/sys/unix"
@@ -20,21 +19,33 @@ func (a *app) guardGroup() *cobra.Command {
 	return newGroup("guard", "Show what eBPF programs allow guarded containers", a.guardShow())
 }
 
-// guardProblem returns guard.NoFence if the host has guarded containers and no fence, else "".
-func guardProblem() (string, error) {
+// guardProblems returns those of a host with guarded containers, each with the way out.
+func (a *app) guardProblems(ctx context.Context) (problems []string, err error) {
 	h, err := rtnl.Open()
 	if err != nil {
-		return "", err
+		return nil, err
 	}
 	defer h.Close()
 	inUse, err := guard.InUse(h)
 	if errors.Is(err, unix.EPERM) {
-		return "", nil
+		return nil, nil
 	}
-	if err != nil || !inUse || guard.HasFence() {
-		return "", err
+	if err != nil || !inUse {
+		return nil, err
 	}
-	return guard.NoFence, nil
+	if !guard.HasFence() {
+		problems = append(problems, guard.NoFence)
+	}
+	g, err := guard.Open(ctx, a.ledger().RunDir())
+	if errors.Is(err, guard.ErrNotLoaded) { // the containers are those of another ledger
+		return problems, nil
+	}
+	if err != nil {
+		return append(problems, err.Error()), nil
+	}
+	defer g.Close()
+	more, err := g.Problems()
+	return append(problems, more...), err
 }
 
 // guardView is what the programs know of an attachment.
@@ -42,12 +53,22 @@ type guardView struct {
 	ipam.AttachmentID
 	Addresses []netip.Addr   `json:"addresses"`
 	Allowed   []netip.Prefix `json:"allowedAddresses,omitempty"`
+	// Groups are the multicast groups that the container has joined. AllGroups: it gets the others, too.
+	Groups    []netip.Addr `json:"groups,omitempty"`
+	AllGroups bool         `json:"allGroups,omitempty"`
 	// Ingress and Egress are the rules of network policies; null if everything is allowed.
 	Ingress []string `json:"ingress"`
 	Egress  []string `json:"egress"`
 	// AwaitsPolicy: the agent has not written the rules yet.
-	AwaitsPolicy bool              `json:"awaitsPolicy,omitempty"`
-	Drops        map[string]uint64 `json:"drops,omitempty"`
+	AwaitsPolicy bool       `json:"awaitsPolicy,omitempty"`
+	Flows        int        `json:"flows"`
+	Drops        []dropView `json:"drops,omitempty"`
+}
+
+type dropView struct {
+	Reason  string `json:"reason"`
+	Packets uint64 `json:"packets"`
+	Advice  string `json:"advice"`
 }
 
 func (a *app) guardShow() *cobra.Command {
@@ -106,7 +127,10 @@ func (a *app) guardShow() *cobra.Command {
 }
 
 func newGuardView(id ipam.AttachmentID, s guard.State) guardView {
-	v := guardView{AttachmentID: id, Addresses: s.Addresses, Allowed: s.Allowed, AwaitsPolicy: s.AwaitsPolicy, Drops: s.Drops}
+	v := guardView{AttachmentID: id, Addresses: s.Addresses, Allowed: s.Allowed, Groups: s.Groups, AllGroups: s.AllGroups, AwaitsPolicy: s.AwaitsPolicy, Flows: s.Flows}
+	for _, d := range s.Drops {
+		v.Drops = append(v.Drops, dropView{d.Reason.Name, d.Count, d.Reason.Advice})
+	}
 	if s.Ingress {
 		v.Ingress = []string{}
 	}
@@ -151,6 +175,10 @@ func describePorts(r guard.Rule) string {
 		text = "udp"
 	case unix.IPPROTO_SCTP:
 		text = "sctp"
+	case unix.IPPROTO_ICMP:
+		text = "icmp"
+	case unix.IPPROTO_ICMPV6:
+		text = "icmpv6"
 	default:
 		text = fmt.Sprintf("protocol %d", r.Protocol)
 	}
@@ -173,6 +201,11 @@ func (v guardView) print(t *table) {
 	for _, p := range v.Allowed {
 		t.Field("Also allowed", p.String())
 	}
+	if v.AllGroups {
+		t.Field("Groups", "all")
+	} else {
+		t.Field("Groups", join(v.Groups, ", "))
+	}
 	if v.AwaitsPolicy {
 		t.Field("Policies", "waiting for the agent to write them; until then, nothing passes")
 	}
@@ -190,7 +223,10 @@ func (v guardView) print(t *table) {
 			t.Field(d.name, r)
 		}
 	}
-	for _, reason := range slices.Sorted(maps.Keys(v.Drops)) {
-		t.Field("Dropped", fmt.Sprintf("%d: %s", v.Drops[reason], reason))
+	if v.Ingress != nil || v.Egress != nil {
+		t.Field("Flows", v.Flows)
+	}
+	for _, d := range v.Drops {
+		t.Field("Dropped", fmt.Sprintf("%d: %s (%s)", d.Packets, d.Reason, d.Advice))
 	}
 }

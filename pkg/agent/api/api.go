@@ -255,6 +255,8 @@ const (
 	BlockConflict EventKind = "blockConflict"
 	// PacketsSpoofed: a guarded container sent packets with an address that it does not have.
 	PacketsSpoofed EventKind = "packetsSpoofed"
+	// PacketsLost: the host has no room for packets of guarded containers that are allowed.
+	PacketsLost EventKind = "packetsLost"
 	// BGPSessionLost: the BGP session to the router at Address has ended.
 	BGPSessionLost EventKind = "bgpSessionLost"
 	// InvalidPolicy: a file with network policies is invalid or not read, or a policy has no effect.
@@ -263,7 +265,7 @@ const (
 
 // EventKinds are all kinds of events.
 func EventKinds() []EventKind {
-	return []EventKind{AddressConflict, AttachmentCollected, BlockClaimed, BlockReleased, BlockConflict, PacketsSpoofed, BGPSessionLost, InvalidPolicy}
+	return []EventKind{AddressConflict, AttachmentCollected, BlockClaimed, BlockReleased, BlockConflict, PacketsSpoofed, PacketsLost, BGPSessionLost, InvalidPolicy}
 }
 
 // Event is an element of /v1/events. Fields that do not apply are empty.

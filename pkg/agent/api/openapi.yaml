@@ -210,7 +210,7 @@ components:
       properties:
         seq: {type: integer}
         time: {type: string, format: date-time}
-        kind: {type: string, enum: [addressConflict, attachmentCollected, blockClaimed, blockReleased, blockConflict, packetsSpoofed, bgpSessionLost, invalidPolicy]}
+        kind: {type: string, enum: [addressConflict, attachmentCollected, blockClaimed, blockReleased, blockConflict, packetsSpoofed, packetsLost, bgpSessionLost, invalidPolicy]}
         network: {type: string}
         container: {type: string}
         ifName: {type: string}

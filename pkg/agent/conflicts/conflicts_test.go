@@ -249,7 +249,7 @@ func TestFailoverMAC(t *testing.T) {
 		}
 		defer g.Close()
 		before := rtnl.Link{Index: n.index("eth1"), Name: "eth1", MAC: oldMAC}
-		return g.Set(h, guard.Endpoint{Index: n.index("end"), Parent: before, MAC: []byte{2, 0, 0, 0, 0, 1}, ReplacesMAC: true, Addresses: []netip.Addr{netip.MustParseAddr("192.0.2.2")}})
+		return g.Set(h, guard.Endpoint{Index: n.index("end"), Parent: before, MAC: []byte{2, 0, 0, 0, 0, 1}, ReplacesMAC: true, Addresses: []netip.Prefix{netip.PrefixFrom(netip.MustParseAddr("192.0.2.2"), 24)}})
 	})
 	if err != nil {
 		t.Fatal(err)

@@ -16,7 +16,6 @@ import (
 	"github.com/underlay-cni/underlay/pkg/agent/api"
 	"github.com/underlay-cni/underlay/pkg/agent/policy"
 	"github.com/underlay-cni/underlay/pkg/guard"
-	"github.com/underlay-cni/underlay/pkg/rtnl"
 )
 
 // manyPeers: if not all policies fit into one part, a namespace whose policies have more peers than this gets a part of its own.
@@ -69,8 +68,8 @@ type compiled struct {
 	denied []*part
 }
 
-// compileParts compiles the policies. addrs is how many addresses the node has.
-func (t *Task) compileParts(networks map[string]*network, peers, addrs int) (c compiled) {
+// compileParts compiles the policies.
+func (t *Task) compileParts(networks map[string]*network, peers int) (c compiled) {
 	c.parts = make(map[string]map[string]*part)
 	for key, n := range networks {
 		n.input.Network = key
@@ -82,7 +81,7 @@ func (t *Task) compileParts(networks map[string]*network, peers, addrs int) (c c
 			c.invalid, c.tooLarge = append(c.invalid, errs...), c.tooLarge || p.TooLarge
 		}
 	}
-	c.denied = deny(c.parts, addrs)
+	c.denied = deny(c.parts)
 	for _, p := range c.denied {
 		for _, from := range p.input.Policies {
 			c.invalid = append(c.invalid, tooLarge(from))
@@ -94,12 +93,12 @@ func (t *Task) compileParts(networks map[string]*network, peers, addrs int) (c c
 // compileAll compiles the policies of all networks. Each peer can add to the rules of all policies with overlapping ipBlocks. If a pod then
 // needs too many, or the tables have no room, it splits the policies by namespace, so that those of one tenant leave the others alone. It does
 // so only then, since each part has identities of its own.
-func (t *Task) compileAll(networks map[string]*network, addrs int) (best compiled) {
+func (t *Task) compileAll(networks map[string]*network) (best compiled) {
 	for key := range t.compiled {
 		t.compiled[key] = false
 	}
 	for i, peers := range []int{math.MaxInt, manyPeers, 0} {
-		c := t.compileParts(networks, peers, addrs)
+		c := t.compileParts(networks, peers)
 		if i == 0 || len(c.invalid) < len(best.invalid) {
 			best = c
 		}
@@ -115,11 +114,11 @@ func (t *Task) compileAll(networks map[string]*network, addrs int) (best compile
 	return best
 }
 
-// deny removes the rules of the largest parts until the tables have room for the others. addrs is how many addresses the node has.
-func deny(networks map[string]map[string]*part, addrs int) (denied []*part) {
+// deny removes the rules of the largest parts until the tables have room for the others.
+func deny(networks map[string]map[string]*part) (denied []*part) {
 	for {
 		var all []*part
-		identities, rules := addrs, 0
+		identities, rules := 0, 0
 		for _, parts := range networks {
 			for _, p := range parts {
 				identities, rules = identities+len(p.Identities), rules+len(p.Rules)
@@ -136,25 +135,20 @@ func deny(networks map[string]map[string]*part, addrs int) (denied []*part) {
 		largest := slices.MaxFunc(all, func(a, b *part) int {
 			return cmp.Or(cmp.Compare(size(a), size(b)), cmp.Compare(a.input.Network, b.input.Network)) // the same at each sync
 		})
-		if size(largest) == 0 {
-			return denied // the node itself has too many addresses
-		}
 		largest.denied, largest.Identities, largest.Rules = true, nil, nil
 		denied = append(denied, largest)
 	}
 }
 
 // compile returns the tables of package guard, and the interfaces that policies isolate. If the tables have no room for all policies, those of
-// the namespaces that need the most allow nothing. addrs are those of the node.
-func (t *Task) compile(networks map[string]*network, addrs []rtnl.Addr) (guard.Policies, []api.Isolation) {
-	all := t.compileAll(networks, len(addrs))
+// the namespaces that need the most allow nothing.
+func (t *Task) compile(networks map[string]*network) (guard.Policies, []api.Isolation) {
+	all := t.compileAll(networks)
 	for _, e := range all.invalid {
 		t.source.Warn(e)
 	}
 	out := guard.Policies{Identities: make(map[guard.NetworkPrefix]uint32), Rules: make(map[guard.Rule]struct{}), Endpoints: make(map[int]guard.EndpointPolicy)}
-	for _, a := range addrs {
-		out.Identities[guard.NetworkPrefix{Prefix: netip.PrefixFrom(a.Addr(), a.Addr().BitLen())}] = 1
-	}
+	out.Owners = make(map[guard.NetworkPrefix]guard.Owner)
 	isolated, unguarded := []api.Isolation{}, make(map[string]bool)
 	for _, key := range slices.Sorted(maps.Keys(networks)) {
 		for _, p := range all.parts[key] {
@@ -163,14 +157,29 @@ func (t *Task) compile(networks map[string]*network, addrs []rtnl.Addr) (guard.P
 				out.Identities[guard.NetworkPrefix{Network: number, Prefix: prefix}] = identity
 			}
 			maps.Copy(out.Rules, p.Rules)
+			t.setOwners(out.Owners, networks[key], p)
 		}
 		isolated = append(isolated, t.setEndpoints(out.Endpoints, networks[key], all.parts[key], unguarded)...)
 	}
-	t.unguarded = unguarded
+	t.unguarded, t.owners = unguarded, out.Owners
 	slices.SortFunc(isolated, func(a, b api.Isolation) int {
 		return cmp.Or(cmp.Compare(a.Network, b.Network), cmp.Compare(a.Container, b.Container), cmp.Compare(a.IfName, b.IfName))
 	})
 	return out, isolated
+}
+
+// setOwners adds the guarded containers that have the addresses of local pods, or had them last.
+func (t *Task) setOwners(out map[guard.NetworkPrefix]guard.Owner, n *network, p *part) {
+	for addr, unselected := range p.Unselected {
+		key := guard.NetworkPrefix{Network: networkNumber(p.input.Network), Prefix: netip.PrefixFrom(addr, addr.BitLen())}
+		index := t.owners[key].Index
+		if h, ok := n.holders[addr]; ok {
+			index = h.index
+		}
+		if index != 0 {
+			out[key] = guard.Owner{Index: index, Unselected: unselected}
+		}
+	}
 }
 
 func tooLarge(p *networkingv1.NetworkPolicy) *policy.PolicyError {
@@ -227,5 +236,5 @@ func (t *Task) releaseNumbers() {
 func networkNumber(key string) uint32 {
 	h := fnv.New32a()
 	_, _ = h.Write([]byte(key))
-	return max(1, h.Sum32()) // 0 is that of the node's own addresses
+	return h.Sum32()
 }

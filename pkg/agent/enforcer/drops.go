@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"strings"
 	"time"
 
 	"github.com/underlay-cni/underlay/ipam"
@@ -22,7 +23,26 @@ type dropKey struct {
 	reason string
 }
 
-// countDrops adds new drops to the metrics, and reports containers that try to impersonate another machine.
+type eventKey struct {
+	index int
+	kind  api.EventKind
+}
+
+// reportProblems updates the gauges of flows, and reports each new problem of the host.
+func (t *Task) reportProblems(g *guard.Guard) error {
+	count, limit, err1 := g.Flows()
+	t.flows.Set(float64(count))
+	t.maxFlows.Set(float64(limit))
+	problems, err2 := g.Problems()
+	if len(problems) > t.problems { // their figures change
+		t.Events.Add(api.Event{Kind: api.PacketsLost, Message: strings.Join(problems, "; ")})
+	}
+	t.problems = len(problems)
+	return errors.Join(err1, err2)
+}
+
+// countDrops adds new drops to the metrics. It reports containers that try to impersonate another machine, and those that lose packets which
+// are allowed.
 func (t *Task) countDrops(ctx context.Context, g *guard.Guard, h *rtnl.Handle) error {
 	drops, err := g.Drops()
 	if err != nil {
@@ -30,25 +50,29 @@ func (t *Task) countDrops(ctx context.Context, g *guard.Guard, h *rtnl.Handle) e
 	}
 	first := t.counted == nil // finds drops of any age
 	counted := make(map[dropKey]uint64, len(drops))
-	maps.DeleteFunc(t.reported, func(_ int, at time.Time) bool { return time.Since(at) >= eventInterval })
+	maps.DeleteFunc(t.reported, func(_ eventKey, at time.Time) bool { return time.Since(at) >= eventInterval })
 	var errs []error
 	for _, d := range drops {
-		key := dropKey{d.Index, d.Reason}
+		key := dropKey{d.Index, d.Reason.Name}
 		before := t.counted[key]
 		if d.Count < before {
 			before = 0
 		}
 		counted[key] = d.Count
-		t.dropped.WithLabelValues(d.Reason).Add(float64(d.Count - before))
-		if !d.Spoofed || d.Count == before || first || !t.reported[d.Index].IsZero() {
+		t.dropped.WithLabelValues(d.Reason.Name).Add(float64(d.Count - before))
+		event, text := eventKey{d.Index, api.PacketsSpoofed}, "dropped spoofed packets of the container"
+		if d.Reason.Overload {
+			event.kind, text = api.PacketsLost, "dropped packets of the container that are allowed"
+		}
+		if !d.Reason.Spoofed && !d.Reason.Overload || d.Count == before || first || !t.reported[event].IsZero() {
 			continue
 		}
 		a, found, err := t.attachmentOf(ctx, h, d.Index)
 		errs = append(errs, err)
 		if found {
-			t.reported[d.Index] = time.Now()
-			t.Events.Add(api.Event{Kind: api.PacketsSpoofed, Network: a.Attachment.Network, Container: a.Attachment.ContainerID, IfName: a.Attachment.IfName,
-				Message: fmt.Sprintf("dropped spoofed packets of the container (%s), which may use only its own addresses and those in allowedAddresses of its network; see: underlayctl guard show %s", d.Reason, a.Attachment.ContainerID)})
+			t.reported[event] = time.Now()
+			t.Events.Add(api.Event{Kind: event.kind, Network: a.Attachment.Network, Container: a.Attachment.ContainerID, IfName: a.Attachment.IfName,
+				Message: fmt.Sprintf("%s (%s): %s; see: underlayctl guard show %s", text, d.Reason.Name, d.Reason.Advice, a.Attachment.ContainerID)})
 		}
 	}
 	t.counted = counted

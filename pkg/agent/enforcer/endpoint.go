@@ -32,23 +32,47 @@ type network struct {
 	name    string
 	primary bool
 	pods    map[types.NamespacedName][]endpoint
-	// addresses of the pods on this node. All primary networks of pods share them.
-	addresses map[types.NamespacedName][]netip.Addr
-	input     policy.Input
+	*addressBook
+	input policy.Input
 }
 
-// setAddresses gives the policies the addresses of new pods on this node from the ledger. The kubelet reports them later.
+// addressBook has the addresses of the pods on this node, as the ledger has them. All primary networks of pods share one.
+type addressBook struct {
+	addresses map[types.NamespacedName][]netip.Addr
+	holders   map[netip.Addr]holder
+}
+
+// holder has an address. index is that of its guarded host end; 0 without guard.
+type holder struct {
+	pod   types.NamespacedName
+	index int
+}
+
+func newAddressBook() *addressBook {
+	return &addressBook{make(map[types.NamespacedName][]netip.Addr), make(map[netip.Addr]holder)}
+}
+
+// setAddresses corrects the addresses of the pods on this node by the ledger. The kubelet reports a new address later, and may still report
+// one that another pod has by now.
 func (n *network) setAddresses() {
 	for i, p := range n.input.Pods {
-		if addrs := n.addresses[p.Name]; p.Local && !p.HostNetwork && len(p.Addresses) == 0 {
-			n.input.Pods[i].Addresses = addrs
+		if !p.Local || p.HostNetwork {
+			continue
 		}
+		kept := slices.DeleteFunc(slices.Clone(p.Addresses), func(addr netip.Addr) bool {
+			h, ok := n.holders[addr]
+			return ok && h.pod != p.Name && !slices.Contains(n.addresses[p.Name], addr)
+		})
+		if len(kept) == 0 {
+			kept = n.addresses[p.Name]
+		}
+		n.input.Pods[i].Addresses = kept
 	}
 }
 
 // group returns the networks of attachments, by name and, for primary networks of pods, interface. indexes are those of guarded host ends.
 func group(attachments []ipam.AttachmentRecord, indexes []int, pods []types.NamespacedName) map[string]*network {
-	out, first := make(map[string]*network), make(map[types.NamespacedName][]netip.Addr)
+	out, first := make(map[string]*network), newAddressBook()
 	for i, a := range attachments {
 		key, primary := a.Attachment.Network, a.Attachment.IfName == api.PrimaryInterface
 		if primary {
@@ -56,15 +80,18 @@ func group(attachments []ipam.AttachmentRecord, indexes []int, pods []types.Name
 		}
 		n := out[key]
 		if n == nil {
-			n = &network{name: a.Attachment.Network, primary: primary, pods: make(map[types.NamespacedName][]endpoint), addresses: first}
+			n = &network{name: a.Attachment.Network, primary: primary, pods: make(map[types.NamespacedName][]endpoint), addressBook: first}
 			if !primary {
-				n.addresses = make(map[types.NamespacedName][]netip.Addr)
+				n.addressBook = newAddressBook()
 			}
 			out[key] = n
 		}
 		if pods != nil { // else they are not known
 			n.pods[pods[i]] = append(n.pods[pods[i]], endpoint{a.Attachment, indexes[i], indexes[i] == 0 && a.Shared.Guard})
 			n.addresses[pods[i]] = append(n.addresses[pods[i]], a.Addresses...)
+			for _, addr := range a.Addresses {
+				n.holders[addr] = holder{pods[i], indexes[i]}
+			}
 		}
 	}
 	return out

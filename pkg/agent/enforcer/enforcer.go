@@ -24,10 +24,10 @@ import (
 
 	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/client"
+	"github.com/underlay-cni/underlay/ipam/ledger"
 	"github.com/underlay-cni/underlay/pkg/agent/api"
 	"github.com/underlay-cni/underlay/pkg/agent/event"
 	"github.com/underlay-cni/underlay/pkg/agent/policy"
-	"github.com/underlay-cni/underlay/pkg/bpf"
 	"github.com/underlay-cni/underlay/pkg/guard"
 	"github.com/underlay-cni/underlay/pkg/link"
 	"github.com/underlay-cni/underlay/pkg/netns"
@@ -99,25 +99,31 @@ type Task struct {
 	// unguarded are the policies without effect that were reported, and still exist.
 	unguarded map[string]bool
 	isolated  atomic.Pointer[[]api.Isolation]
+	// owners are the containers that have had the addresses of local pods. A pod may list its address beyond the DEL.
+	owners map[guard.NetworkPrefix]guard.Owner
 	// parentNames has the names of the parents of guarded containers. cleaned: the maps have no stale entries since the last
 	// guarded container ended. scanned is when the links of the host were last read.
 	parentNames atomic.Pointer[map[string]bool]
 	cleaned     bool
 	scanned     time.Time
 
-	dropped  *prometheus.CounterVec
-	counted  map[dropKey]uint64 // nil before the first count
-	reported map[int]time.Time  // events of the last eventInterval, by host end
+	dropped         *prometheus.CounterVec
+	flows, maxFlows prometheus.Gauge
+	counted         map[dropKey]uint64     // nil before the first count
+	reported        map[eventKey]time.Time // events of the last eventInterval
+	problems        int                    // how many the host had at the last sync
 }
 
 // New makes a Task.
 func New(c Config) *Task {
-	t := &Task{Config: c, started: time.Now(), ready: make(chan struct{}), changed: event.NewTrigger(), errors: event.ErrorLog{Log: c.Log}, compiled: make(map[string]bool), reported: make(map[int]time.Time),
-		dropped: prometheus.NewCounterVec(prometheus.CounterOpts{Name: "underlay_guard_dropped_packets_total", Help: "Packets of guarded containers that were dropped, by reason."}, []string{"reason"})}
+	t := &Task{Config: c, started: time.Now(), ready: make(chan struct{}), changed: event.NewTrigger(), errors: event.ErrorLog{Log: c.Log}, compiled: make(map[string]bool), reported: make(map[eventKey]time.Time),
+		dropped:  prometheus.NewCounterVec(prometheus.CounterOpts{Name: "underlay_guard_dropped_packets_total", Help: "Packets of guarded containers that were dropped, by reason."}, []string{"reason"}),
+		flows:    prometheus.NewGauge(prometheus.GaugeOpts{Name: "underlay_guard_flows", Help: "Flows of containers with network policies."}),
+		maxFlows: prometheus.NewGauge(prometheus.GaugeOpts{Name: "underlay_guard_flows_limit", Help: "Flows that the table of the host has room for."})}
 	for _, reason := range guard.Reasons() {
-		t.dropped.WithLabelValues(reason) // a rate needs its zero
+		t.dropped.WithLabelValues(reason.Name) // a rate needs its zero
 	}
-	c.Registry.MustRegister(t.dropped)
+	c.Registry.MustRegister(t.dropped, t.flows, t.maxFlows)
 	t.isolated.Store(&[]api.Isolation{})
 	t.parentNames.Store(&map[string]bool{})
 	return t
@@ -145,6 +151,7 @@ func (t *Task) Run(ctx context.Context) (err error) {
 		return err
 	}
 	defer h.Close()
+	defer t.giveCarriers(ctx, h)
 	var watching sync.WaitGroup
 	watching.Go(func() { t.watchParents(ctx, h) })
 	defer watching.Wait()
@@ -191,10 +198,34 @@ func (t *Task) wait(ctx context.Context, took, next time.Duration) {
 	}
 }
 
-// watchParents triggers a sync when the parent of a guarded container has changed: a bond may have another MAC after a failover.
+// giveCarriers gives all containers their carrier when the agent ends: nobody would do so when their parent has one again.
+func (t *Task) giveCarriers(ctx context.Context, h *rtnl.Handle) {
+	if len(*t.parentNames.Load()) == 0 {
+		return
+	}
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), retryInterval)
+	defer cancel()
+	g, err := guard.Open(ctx, t.Ledger.RunDir())
+	if err == nil {
+		defer g.Close()
+		err = g.GiveCarriers(h)
+	}
+	if err != nil {
+		t.Log.Warn("containers whose parent has no carrier may stay without one", "err", err)
+	}
+}
+
+// watchParents triggers a sync when the parent of a guarded container has changed: its carrier, its addresses, or its MAC, as that of a bond
+// at a failover.
 func (t *Task) watchParents(ctx context.Context, h *rtnl.Handle) {
-	err := h.Watch(ctx, []int{unix.RTNLGRP_LINK}, func(m rtnl.Message) {
-		if l, err := m.Link(); err == nil && (*t.parentNames.Load())[l.Name] {
+	err := h.Watch(ctx, []int{unix.RTNLGRP_LINK, unix.RTNLGRP_IPV4_IFADDR, unix.RTNLGRP_IPV6_IFADDR}, func(m rtnl.Message) {
+		names := *t.parentNames.Load()
+		if len(names) == 0 {
+			return
+		}
+		if m.Type == unix.RTM_NEWADDR || m.Type == unix.RTM_DELADDR {
+			t.changed.Notify()
+		} else if l, err := m.Link(); err == nil && names[l.Name] {
 			t.changed.Notify()
 		}
 	}, t.changed.Notify)
@@ -274,6 +305,8 @@ func (t *Task) maintain(ctx context.Context, h *rtnl.Handle) (loaded bool, err e
 	inUse, err := guard.InUse(h)
 	if err != nil || !inUse {
 		t.written = nil // the next maps may be others
+		t.parentNames.Store(&map[string]bool{})
+		t.flows.Set(0)
 		if err == nil && !t.cleaned {
 			err = t.deleteStaleEntries(ctx, h)
 			t.cleaned = err == nil
@@ -297,7 +330,7 @@ func (t *Task) maintain(ctx context.Context, h *rtnl.Handle) (loaded bool, err e
 	for index, parent := range parents {
 		errs = append(errs, g.SetParent(h, index, parent))
 	}
-	return true, errors.Join(append(errs, g.Sync(h), t.countDrops(ctx, g, h))...)
+	return true, errors.Join(append(errs, g.Sync(h), g.TakeCarriers(h), t.countDrops(ctx, g, h), t.reportProblems(g))...)
 }
 
 // openGuard opens the eBPF programs, and replaces those of the version before this agent.
@@ -362,7 +395,7 @@ func (t *Task) startFence(g *guard.Guard) error {
 	if !netns.InInitPIDNamespace() || err1 != nil || err2 != nil || !os.SameFile(machine, here) {
 		return nil
 	}
-	if !bpf.HasLSM() {
+	if !hasLSM() {
 		t.Log.Warn(guard.NoFence)
 		return nil
 	}
@@ -408,11 +441,10 @@ func (t *Task) enforce(ctx context.Context, h *rtnl.Handle, loaded bool) error {
 	if err := errors.Join(errs...); err != nil {
 		return errors.Join(err, openErr)
 	}
-	addrs, err := h.Addrs(0)
-	if err != nil {
-		return err
+	tables, isolated := t.compile(networks)
+	tables.OpenNetns = func(index int) (*netns.NS, error) {
+		return ledger.OpenNetns(attachments[slices.Index(indexes, index)].Netns)
 	}
-	tables, isolated := t.compile(networks, addrs)
 	if loaded {
 		g, err := guard.Open(ctx, t.Ledger.RunDir())
 		if err != nil {

@@ -288,8 +288,8 @@ func TestSync(t *testing.T) {
 	web := netip.MustParseAddr("192.0.2.2")
 	withGuard(func(g *guard.Guard) error {
 		return errors.Join(
-			g.Set(b.h, guard.Endpoint{Index: index("db"), MAC: []byte{2, 0, 0, 0, 0, 1}, Addresses: []netip.Addr{netip.MustParseAddr("192.0.2.1")}, AwaitPolicy: true}),
-			g.Set(b.h, guard.Endpoint{Index: index("web"), MAC: []byte{2, 0, 0, 0, 0, 2}, Addresses: []netip.Addr{web}, AwaitPolicy: true}))
+			g.Set(b.h, guard.Endpoint{Index: index("db"), MAC: []byte{2, 0, 0, 0, 0, 1}, Addresses: []netip.Prefix{netip.PrefixFrom(netip.MustParseAddr("192.0.2.1"), 24)}, AwaitPolicy: true}),
+			g.Set(b.h, guard.Endpoint{Index: index("web"), MAC: []byte{2, 0, 0, 0, 0, 2}, Addresses: []netip.Prefix{netip.PrefixFrom(web, 24)}, AwaitPolicy: true}))
 	})
 	b.policies = map[string][]*networkingv1.NetworkPolicy{"lan": onlyFromWeb()}
 	if err := b.sync(t.Context(), b.h); err != nil {
@@ -376,9 +376,9 @@ func TestScan(t *testing.T) {
 
 // TestRefusedFence: the agent does not try again to start a fence that the kernel refuses.
 func TestRefusedFence(t *testing.T) {
-	defer func(object []byte) { fenceObject = object }(fenceObject)
+	defer func(object []byte) { _FenceBytes = object }(_FenceBytes)
 	// Without the instruction exit, no verifier accepts it.
-	fenceObject = bytes.ReplaceAll(fenceObject, []byte{0x95, 0, 0, 0, 0, 0, 0, 0}, []byte{0xbf, 0, 0, 0, 0, 0, 0, 0})
+	_FenceBytes = bytes.ReplaceAll(_FenceBytes, []byte{0x95, 0, 0, 0, 0, 0, 0, 0}, []byte{0xbf, 0, 0, 0, 0, 0, 0, 0})
 	for _, tt := range []struct {
 		err  error
 		want bool

@@ -1,21 +1,18 @@
 package enforcer
 
 import (
-	"bytes"
-	_ "embed"
 	"errors"
 	"io/fs"
 	"os"
+	"slices"
+	"strings"
 
 	"github.com/cilium/ebpf"
 	"github.com/cilium/ebpf/link"
 	"golang.org/x/sys/unix"
 )
 
-//go:generate clang-14 -O2 -g -Wall -Werror -target bpfel -mcpu=v3 -D__TARGET_ARCH_x86 -fdebug-compilation-dir=. -I/usr/include/x86_64-linux-gnu -c fence.bpf.c -o fence.o
-
-//go:embed fence.o
-var fenceObject []byte
+//go:generate go tool bpf2go -cc clang-14 -target bpfel fence fence.bpf.c -- -Wall -Werror -mcpu=v3 -I/usr/include/x86_64-linux-gnu -I/usr/include/aarch64-linux-gnu
 
 // attachFence keeps containers from changing the links of the host, until path, in a BPF file system, is removed. It replaces the program of
 // an earlier version. The caller must be in the host's network namespace.
@@ -28,19 +25,19 @@ func attachFence(path string) error {
 	if err := unix.Stat("/proc/thread-self/ns/net", &host); err != nil {
 		return err
 	}
-	spec, err := ebpf.LoadCollectionSpecFromReader(bytes.NewReader(fenceObject))
+	spec, err := loadFence()
 	if err != nil {
 		return err
 	}
-	if err := spec.Variables["host_netns"].Set(uint32(host.Ino)); err != nil {
+	if err := spec.Variables[fenceVarHostNetns].Set(uint32(host.Ino)); err != nil {
 		return err
 	}
-	programs, err := ebpf.NewCollection(spec)
-	if err != nil {
+	var programs fencePrograms
+	if err := spec.LoadAndAssign(&programs, nil); err != nil {
 		return err
 	}
 	defer programs.Close()
-	l, err := link.AttachLSM(link.LSMOptions{Program: programs.Programs["fence"]})
+	l, err := link.AttachLSM(link.LSMOptions{Program: programs.Fence})
 	if err != nil {
 		return err
 	}
@@ -61,4 +58,15 @@ func attachFence(path string) error {
 func isRefusal(err error) bool {
 	var refused *ebpf.VerifierError
 	return errors.Is(err, unix.EPERM) || errors.Is(err, ebpf.ErrNotSupported) || errors.As(err, &refused) && !errors.Is(err, unix.ENOMEM)
+}
+
+// hasLSM reports whether bpf is among the active LSMs. A container has no securityfs of its own, but perhaps the PID namespace of the
+// machine.
+func hasLSM() bool {
+	const path = "/sys/kernel/security/lsm"
+	list, err := os.ReadFile(path)
+	if err != nil {
+		list, err = os.ReadFile("/proc/1/root" + path)
+	}
+	return err == nil && slices.Contains(strings.Split(strings.TrimSpace(string(list)), ","), "bpf")
 }

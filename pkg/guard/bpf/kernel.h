@@ -1,0 +1,108 @@
+// What struct __sk_buff does not show. The offsets of the fields come from the BTF of the running kernel (CO-RE).
+
+#pragma once
+
+#include "maps.h"
+#include <bpf/bpf_core_read.h>
+
+#define KERNEL __attribute__((preserve_access_index))
+struct net;
+typedef struct {
+	struct net *net;
+} KERNEL possible_net_t;
+struct sock_common {
+	unsigned short skc_family;
+	volatile unsigned char skc_state;
+	possible_net_t skc_net;
+} KERNEL;
+struct sock {
+	struct sock_common __sk_common;
+} KERNEL;
+struct inet_sock {
+	unsigned long inet_flags;
+} KERNEL;
+struct inet_sock___before_6_6 {
+	__u8 transparent : 1;
+} KERNEL;
+enum inet_flag { INET_FLAGS_TRANSPARENT = 15 };
+struct net_device {
+	possible_net_t nd_net;
+} KERNEL;
+struct sk_buff {
+	struct net_device *dev;
+	struct sock *sk;
+	__u8 ip_summed : 2;
+	__u16 csum_start, csum_offset, mac_header;
+} KERNEL;
+
+// Since Linux 6.2, programs read kernel structs directly. That is faster than bpf_probe_read_kernel, and is permitted with
+// lockdown=confidentiality. The verifier removes the branch that does not apply.
+extern void *bpf_cast_to_kern_ctx(void *) __ksym __weak;
+extern void *bpf_rdonly_cast(const void *, __u32) __ksym __weak;
+#define READ(direct, from, field) (direct ? (from)->field : BPF_CORE_READ(from, field))
+#define READ_BITS(direct, from, field) (direct ? BPF_CORE_READ_BITFIELD(from, field) : BPF_CORE_READ_BITFIELD_PROBED(from, field))
+#define WITH_SKB(context, f, ...) \
+	(bpf_cast_to_kern_ctx ? f(true, bpf_cast_to_kern_ctx(context), ##__VA_ARGS__) : f(false, (void *)context, ##__VA_ARGS__))
+
+// checksum is a request for offload: after the programs have seen the frame, the NIC or the kernel sums up its bytes from
+// start on, and writes the result at start + offset.
+struct checksum {
+	int start, offset;
+};
+
+static __always_inline bool read_checksum(bool direct, struct sk_buff *skb, struct checksum *checksum)
+{
+	const int partial = 3; // CHECKSUM_PARTIAL
+	if (READ_BITS(direct, skb, ip_summed) != partial)
+		return false;
+	checksum->start = (int)READ(direct, skb, csum_start) - READ(direct, skb, mac_header);
+	checksum->offset = READ(direct, skb, csum_offset);
+	return true;
+}
+
+// offloads_checksum reports whether the frame has such a request, and reads it.
+__noinline bool offloads_checksum(struct __sk_buff *skb, struct checksum *checksum)
+{
+	return checksum && WITH_SKB(skb, read_checksum, checksum);
+}
+
+// Whose socket a frame is from. The kernel removes the socket from a packet that it routes.
+enum origin {
+	NO_SOCKET,
+	HOST_SOCKET,      // of IP, in the network namespace of the host, and not that of a transparent proxy
+	CONTAINER_SOCKET, // of another network namespace
+};
+
+static __always_inline enum origin read_origin(bool direct, struct sk_buff *skb)
+{
+	const int ipv4 = 2, ipv6 = 10; // AF_INET, AF_INET6
+	struct sock *sk = READ(direct, skb, sk);
+	if (!sk)
+		return NO_SOCKET;
+	struct net_device *dev = READ(direct, skb, dev);
+	if (READ(direct, sk, __sk_common.skc_net.net) != READ(direct, dev, nd_net.net))
+		return CONTAINER_SOCKET;
+	int family = READ(direct, sk, __sk_common.skc_family), state = READ(direct, sk, __sk_common.skc_state);
+	// Sockets in these states have no inet_sock. They only answer.
+	if ((family != ipv4 && family != ipv6) || state == BPF_TCP_TIME_WAIT || state == BPF_TCP_NEW_SYN_RECV)
+		return NO_SOCKET;
+	struct inet_sock *inet = direct ? bpf_rdonly_cast(sk, bpf_core_type_id_kernel(struct inet_sock)) : sk;
+	bool transparent;
+	if (bpf_core_field_exists(inet->inet_flags))
+		transparent = READ(direct, inet, inet_flags) >> INET_FLAGS_TRANSPARENT & 1;
+	else
+		transparent = READ_BITS(direct, (struct inet_sock___before_6_6 *)inet, transparent);
+	return transparent ? NO_SOCKET : HOST_SOCKET;
+}
+
+__noinline enum origin origin_of(struct __sk_buff *skb)
+{
+	return WITH_SKB(skb, read_origin);
+}
+
+// is_attached reports whether a container still exists. Its entries may outlast it, if it ended without a DEL.
+__noinline bool is_attached(struct __sk_buff *skb, __u32 index)
+{
+	__u32 length = 1;
+	return bpf_map_lookup_elem(&endpoints, &index) && bpf_check_mtu(skb, index, &length, 0, 0) != -ENODEV;
+}

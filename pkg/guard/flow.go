@@ -1,0 +1,153 @@
+package guard
+
+import (
+	"errors"
+	"fmt"
+	"math/bits"
+	"net"
+	"net/netip"
+	"slices"
+	"unsafe"
+
+	"github.com/cilium/ebpf"
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+
+	"github.com/underlay-cni/underlay/pkg/netns"
+)
+
+// flowTableSize returns how many flows the host has room for: one for each 16 KiB of its memory, rounded down to a power of two, and at
+// least 262,144. An empty table takes 16 bytes for each, and a flow about 300 more.
+var flowTableSize = func() uint32 {
+	var host unix.Sysinfo_t
+	_ = unix.Sysinfo(&host)
+	n := min(max(uint64(host.Totalram)*uint64(host.Unit)>>14, 1<<18), 1<<26)
+	return 1 << (bits.Len64(n) - 1)
+}
+
+// Flows returns how many flows the containers of the host have, and how many the table has room for.
+func (g *Guard) Flows() (count, limit int, err error) {
+	count, err = g.flowsOf(0)
+	return count, int(g.maps.Flows.MaxEntries()), err
+}
+
+// flowsOf returns how many flows an endpoint has; all endpoints for index 0.
+func (g *Guard) flowsOf(index uint32) (sum int, err error) {
+	count, _, err := lookup[bpfFlowCount](g.maps.FlowCounts, index)
+	for _, n := range count.Flows {
+		sum += int(n)
+	}
+	return sum, err
+}
+
+// recheckFlows has the policies decide again on each flow, at its next packet.
+func (g *Guard) recheckFlows() error {
+	revision, _, err := lookup[uint32](g.maps.Revision, uint32(0))
+	if err != nil {
+		return err
+	}
+	return put(g.maps.Revision, uint32(0), revision+1, ebpf.UpdateAny)
+}
+
+// restoreFlow adds a flow to the table, or replaces its state.
+func (g *Guard) restoreFlow(f bpfSavedFlow) error {
+	const ethernetHeader = 14
+	frame := append(make([]byte, ethernetHeader), unsafe.Slice((*byte)(unsafe.Pointer(&f)), unsafe.Sizeof(f))...)
+	for range 20 { // the kernel refills its reserve of memory in the background
+		if verdict, err := g.programs.RestoreFlow.Run(&ebpf.RunOptions{Data: frame}); err != nil || verdict == uint32(netlink.TC_ACT_OK) {
+			return err
+		}
+	}
+	return errors.New("the flow table is full")
+}
+
+// copyFlows copies the flows of an earlier table, which may be nil, and returns them. It leaves out those that it has copied as they are.
+func (g *Guard) copyFlows(from *oldMap, copied map[bpfFlowKey]bpfFlowState) (map[bpfFlowKey]bpfFlowState, error) {
+	all := make(map[bpfFlowKey]bpfFlowState)
+	if from == nil {
+		return all, nil
+	}
+	return all, from.each(func(key, value []byte) error {
+		f := bpfSavedFlow{Key: decode[bpfFlowKey](key), State: decode[bpfFlow](value).State}
+		f.State.InFlight = false // the acknowledgement may come before the copy
+		if all[f.Key] = f.State; copied[f.Key] == f.State {
+			return nil
+		}
+		return g.restoreFlow(f)
+	})
+}
+
+// socket is a connected socket of TCP or UDP.
+type socket struct {
+	protocol      uint32
+	local, remote netip.AddrPort
+}
+
+// States of sockets; see include/net/tcp_states.h.
+const synSent, timeWait, listening = 2, 6, 10
+
+// connections returns the connected sockets of the thread's network namespace, each with its direction: it is inbound if its port has a
+// listener.
+func connections() (inbound map[socket]bool, err error) {
+	addrPort := func(ip net.IP, port uint16) netip.AddrPort {
+		addr, _ := netip.AddrFromSlice(ip)
+		return netip.AddrPortFrom(addr.Unmap(), port)
+	}
+	inbound = make(map[socket]bool)
+	for protocol, dump := range map[uint32]func(uint8) ([]*netlink.Socket, error){unix.IPPROTO_TCP: netlink.SocketDiagTCP, unix.IPPROTO_UDP: netlink.SocketDiagUDP} {
+		ipv4, err1 := dump(unix.AF_INET)
+		ipv6, err2 := dump(unix.AF_INET6)
+		for _, e := range []error{err1, err2} {
+			if e != nil && !errors.Is(e, netlink.ErrDumpInterrupted) {
+				err = fmt.Errorf("list the sockets of protocol %d, for which the kernel needs CONFIG_INET_DIAG and CONFIG_INET_UDP_DIAG: %w", protocol, e)
+			}
+		}
+		all, listeners := slices.Concat(ipv4, ipv6), make(map[uint16][]netip.Addr)
+		for _, s := range all {
+			if s.State == listening || protocol == unix.IPPROTO_UDP && s.ID.DestinationPort == 0 {
+				listeners[s.ID.SourcePort] = append(listeners[s.ID.SourcePort], addrPort(s.ID.Source, 0).Addr())
+			}
+		}
+		for _, s := range all {
+			c := socket{protocol, addrPort(s.ID.Source, s.ID.SourcePort), addrPort(s.ID.Destination, s.ID.DestinationPort)}
+			if c.remote.Port() == 0 || s.State == timeWait || c.remote.Addr().IsLoopback() {
+				continue
+			}
+			inbound[c] = s.State != synSent &&
+				slices.ContainsFunc(listeners[c.local.Port()], func(a netip.Addr) bool { return a.IsUnspecified() || a == c.local.Addr() })
+		}
+	}
+	return inbound, err
+}
+
+// seedFlows adds the connections of a container that gets its first policy. The policy decides on each at its next packet. host are the
+// connections of the host. seeded are those that an earlier call has added; seedFlows adds to them.
+func (g *Guard) seedFlows(index uint32, e bpfEndpoint, ns *netns.NS, host, seeded map[socket]bool) error {
+	var found map[socket]bool
+	listErr := ns.Do(func() (err error) {
+		found, err = connections()
+		return err
+	})
+	revision, _, err := lookup[uint32](g.maps.Revision, uint32(0))
+	w := writer{err}
+	for s, inbound := range found {
+		if seeded[s] || e.Flags&bpfFlagHAS_PREFIXES == 0 && !slices.Contains(e.addresses(), s.local.Addr()) {
+			continue
+		}
+		seeded[s] = true
+		direction := bpfDirectionEGRESS
+		if _, withHost := host[socket{s.protocol, s.remote, s.local}]; inbound && withHost {
+			direction = bpfDirectionNODE
+		} else if inbound {
+			direction = bpfDirectionINGRESS
+		}
+		w.do(func() error {
+			return g.restoreFlow(bpfSavedFlow{
+				Key: bpfFlowKey{Index: index, Protocol: s.protocol, Local: toAddress(s.local.Addr()), LocalPort: swap(s.local.Port()),
+					Remote: toAddress(s.remote.Addr()), RemotePort: swap(s.remote.Port())},
+				State: bpfFlowState{Seen: monotonic(), Revision: revision - 1, Direction: uint8(direction), Answered: true},
+			})
+		})
+	}
+	return errors.Join(listErr, w.err)
+}

@@ -1,0 +1,250 @@
+package guard
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+
+	"github.com/cilium/ebpf"
+	"golang.org/x/sys/unix"
+
+	"github.com/underlay-cni/underlay/pkg/rtnl"
+)
+
+// load loads the programs, attaches them in place of those of another version, and pins them. The maps have the entries of those that are in
+// use, also if their pins were deleted. If load fails or is killed, some containers still have the old program. The old and the new one both know all
+// containers.
+func (g *Guard) load(pins string) error {
+	if err := errors.Join(checkBTF(), mountFileSystem()); err != nil {
+		return err
+	}
+	h, err := rtnl.Open()
+	if err != nil {
+		return err
+	}
+	defer h.Close()
+	others, err := g.otherLedgers()
+	if err != nil {
+		return err
+	}
+	old, err := usedMaps(h, others)
+	defer old.Close()
+	if err != nil {
+		return err
+	}
+	unfinished, oldFlows, err := g.create(old)
+	if err != nil {
+		return err
+	}
+	if err := g.openPins(unfinished); err != nil {
+		return err
+	}
+	endpoints, err := entries[uint32, bpfEndpoint](g.maps.Endpoints)
+	if err != nil {
+		return err
+	}
+	var w writer
+	w.add(g.maps.FlowCounts, uint32(0), bpfFlowCount{})
+	for index := range endpoints {
+		g.addCounters(&w, index)
+	}
+	copied, err := g.copyFlows(oldFlows, nil)
+	if err := errors.Join(w.err, err); err != nil {
+		return err
+	}
+	if err := g.attachAll(h, endpoints); err != nil {
+		return err
+	}
+	if _, err := g.copyFlows(oldFlows, copied); err != nil { // the old programs went on meanwhile
+		return err
+	}
+	return g.publish(unfinished, pins)
+}
+
+// create loads the programs, and pins them in the folder unfinished. They use those of the old maps whose layout is the same, and copies of
+// the others. oldFlows is the table whose flows have yet to be copied, or nil.
+func (g *Guard) create(old mapSet) (unfinished string, oldFlows *oldMap, err error) {
+	spec, err := loadBpf()
+	if err != nil {
+		return "", nil, err
+	}
+	size := flowTableSize()
+	spec.Maps[bpfMapFlows].MaxEntries = size
+	if err := spec.Variables[bpfVarMaxFlows].Set(size); err != nil {
+		return "", nil, err
+	}
+	kept, changed := make(mapSet), make(map[string]*oldMap)
+	for name, m := range old {
+		if spec.Maps[name] == nil || name[0] == '.' {
+			continue
+		}
+		if changed[name], err = describe(m, spec.Maps[name]); err != nil {
+			return "", nil, err
+		}
+		if changed[name].fits {
+			kept[name] = m
+		}
+	}
+	// The kernel cancels the timers of a table that is not pinned. The counts are those of one table.
+	if kept[bpfMapFlows] == nil || kept[bpfMapFlowCounts] == nil || !g.isPinned(bpfMapFlows, kept[bpfMapFlows]) {
+		oldFlows = changed[bpfMapFlows]
+		delete(kept, bpfMapFlows)
+		delete(kept, bpfMapFlowCounts)
+	}
+	all, err := ebpf.NewCollectionWithOptions(spec, ebpf.CollectionOptions{MapReplacements: kept})
+	if err != nil {
+		return "", nil, explain(kernelRelease(), err)
+	}
+	defer all.Close()
+	for name, from := range changed {
+		if kept[name] != nil || name == bpfMapFlows || name == bpfMapFlowCounts {
+			continue
+		}
+		if err := from.each(func(key, value []byte) error { return put(all.Maps[name], key, value, ebpf.UpdateAny) }); err != nil {
+			return "", nil, fmt.Errorf("copy the entries of eBPF map %s: %w", name, err)
+		}
+	}
+	unfinished, err = g.pin(all)
+	return unfinished, oldFlows, err
+}
+
+// isPinned reports whether some version has the map.
+func (g *Guard) isPinned(name string, m *ebpf.Map) bool {
+	pinned, err := pinnedMaps(g.dir, name)
+	return err == nil && pinned[idOf(m)] != ""
+}
+
+// attachAll attaches the programs to all endpoints and their parents. No packet is lost.
+func (g *Guard) attachAll(h *rtnl.Handle, endpoints map[uint32]bpfEndpoint) error {
+	var errs []error
+	add := func(err error) {
+		// Sync deletes the entries of links that are gone, and reports foreign filters.
+		if !errors.Is(err, unix.ENODEV) && !errors.Is(err, errForeignFilter) {
+			errs = append(errs, err)
+		}
+	}
+	parents := make(map[int]bool)
+	for index, e := range endpoints {
+		add(g.attach(h, int(index), e.Parent == 0))
+		parents[int(e.Parent)] = true
+	}
+	delete(parents, 0)
+	for parent := range parents {
+		add(g.attachParent(h, parent))
+	}
+	return errors.Join(errs...)
+}
+
+// InUse reports whether the host has guarded containers.
+func InUse(h *rtnl.Handle) (bool, error) {
+	used, err := usedMaps(h, nil)
+	used.Close()
+	return len(used) > 0, err
+}
+
+// mapSet has maps by name.
+type mapSet map[string]*ebpf.Map
+
+func (s mapSet) Close() {
+	for _, m := range s {
+		m.Close()
+	}
+}
+
+// idOf returns the ID of a map; 0 if it cannot be read.
+func idOf(m *ebpf.Map) ebpf.MapID {
+	info, err := m.Info()
+	if err != nil {
+		return 0
+	}
+	id, _ := info.ID()
+	return id
+}
+
+// pinnedMaps returns the directories of the ledgers that match a pattern, by the IDs of their maps with this name.
+func pinnedMaps(pattern, name string) (map[ebpf.MapID]string, error) {
+	paths, err := filepath.Glob(filepath.Join(pattern, allVersions, "maps", name))
+	out := make(map[ebpf.MapID]string)
+	for _, path := range paths {
+		m, err := ebpf.LoadPinnedMap(path, nil)
+		if errors.Is(err, fs.ErrNotExist) { // deleted since
+			continue
+		}
+		if err != nil {
+			return nil, fmt.Errorf("open %s: %w", path, err)
+		}
+		out[idOf(m)] = filepath.Join(path, "../../..")
+		m.Close()
+	}
+	return out, err
+}
+
+// otherLedgers returns the directories in which the maps of other ledgers are pinned, by the ID of their map of endpoints.
+func (g *Guard) otherLedgers() (map[ebpf.MapID]string, error) {
+	all, err := pinnedMaps(filepath.Join(fileSystem(), "underlay*"), bpfMapEndpoints)
+	for id, dir := range all {
+		if dir == g.dir {
+			delete(all, id)
+		}
+	}
+	return all, err
+}
+
+// mapsOf opens the maps that a program uses. The error wraps os.ErrNotExist if the program is gone.
+func mapsOf(id ebpf.ProgramID) (mapSet, error) {
+	program, err := ebpf.NewProgramFromID(id)
+	if err != nil {
+		return nil, err
+	}
+	defer program.Close()
+	info, err := program.Info()
+	if err != nil {
+		return nil, err
+	}
+	ids, _ := info.MapIDs()
+	out := make(mapSet)
+	for _, id := range ids {
+		m, err := ebpf.NewMapFromID(id)
+		if err != nil {
+			return out, err
+		}
+		info, err := m.Info()
+		if err != nil {
+			m.Close()
+			return out, err
+		}
+		out[info.Name].Close() // the maps of another application may have equal names
+		out[info.Name] = m
+	}
+	return out, nil
+}
+
+// usedMaps opens the maps of a program that is attached to a host end in a network namespace; nil if there is none. It ignores those of
+// other ledgers.
+func usedMaps(h *rtnl.Handle, others map[ebpf.MapID]string) (mapSet, error) {
+	links, err := h.Links()
+	if err != nil {
+		return nil, err
+	}
+	for _, l := range links {
+		if l.Kind != "veth" {
+			continue
+		}
+		program, name, err := h.FilterProgram(l.Index, false)
+		if err != nil || name != bpfProgFromContainer {
+			continue
+		}
+		used, err := mapsOf(ebpf.ProgramID(program))
+		if errors.Is(err, os.ErrNotExist) { // the container was deleted since
+			used.Close()
+			continue
+		}
+		if m := used[bpfMapEndpoints]; err != nil || m != nil && others[idOf(m)] == "" {
+			return used, err
+		}
+		used.Close()
+	}
+	return nil, nil
+}
