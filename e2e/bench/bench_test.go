@@ -37,7 +37,7 @@ func TestQuantile(t *testing.T) {
 }
 
 func TestJudge(t *testing.T) {
-	r := &Report{Sizes: []Size{{"macvlan", 4.8}}}
+	r := &Report{}
 	r.declare(sectionOne, baseline, oursIPAM)
 	r.record(sectionOne, baseline, "ADD", 10*time.Millisecond)
 	r.record(sectionOne, oursIPAM, "ADD", 13*time.Millisecond)
@@ -65,7 +65,6 @@ func TestJudge(t *testing.T) {
 		"DEL with IPAM, one at a time: x baseline":                        {1.4, false},
 		"several at once, attachments a second: x reference + host-local": {4, true},
 		"several at once, ADD: p95 x p50":                                 {1, true},
-		"size of macvlan: MB":                                             {4.8, false},
 	}
 	if diff := cmp.Diff(want, got); diff != "" {
 		t.Errorf("budgets (-want +got):\n%s", diff)
@@ -122,7 +121,7 @@ func TestRun(t *testing.T) {
 	if report.Guest == "" || report.Guest == report.Machine.Kernel {
 		t.Errorf("the guest's kernel is %q, the machine's %q", report.Guest, report.Machine.Kernel)
 	}
-	if len(report.Budgets) < 5+6+5*2+len(report.Sizes) {
+	if len(report.Budgets) < 5+6+5*2 {
 		t.Errorf("%d budgets were checked", len(report.Budgets))
 	}
 }

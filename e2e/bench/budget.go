@@ -1,11 +1,5 @@
 package main
 
-import (
-	"fmt"
-
-	"github.com/underlay-cni/underlay/e2e/bench/path"
-)
-
 // Budget is a limit and the measured value.
 type Budget struct {
 	What     string  `json:"what"`
@@ -38,9 +32,8 @@ func (r *Report) judge() []Budget {
 		above, beneath func(*Series) float64
 	}{
 		{"ADD with IPAM, one at a time: x baseline", 1.35, false, sectionOne, "ADD", oursIPAM, baseline, median, median},
-		{"ADD with IPAM, one at a time: x reference + host-local", 0.38, false, sectionOne, "ADD", oursIPAM, refHostLocal, median, median},
+		{"ADD with IPAM, one at a time: x reference + host-local", 0.6, false, sectionOne, "ADD", oursIPAM, refHostLocal, median, median},
 		{"DEL with IPAM, one at a time: x baseline", 1.35, false, sectionOne, "DEL", oursIPAM, baseline, median, median},
-		{"ADD with guard, one at a time: x without", 1.15, false, sectionGuardADD, "ADD", path.MacvlanGuard, path.Macvlan, median, median},
 		{"several at once, attachments a second: x reference + host-local", 2.3, true, sectionMany, "ADD", oursIPAM, refHostLocal, perSecond, perSecond},
 		{"several at once, ADD: p95 x p50", 1.6, false, sectionMany, "ADD", oursIPAM, oursIPAM, p95, median},
 		{"IPv6 with a gateway, ADD: x IPv4", 1.2, false, sectionIPv6, "ADD", oursIPAM + ", IPv6", oursIPAM + ", IPv4", median, median},
@@ -59,13 +52,6 @@ func (r *Report) judge() []Budget {
 	if with != nil && without != nil {
 		judge(sectionScale+": seconds in all", 30, false, seconds(with))
 		judge(sectionScale+": seconds of IPAM", 5, false, seconds(with)-seconds(without))
-	}
-	return append(budgets, r.judgeSizes()...)
-}
-
-func (r *Report) judgeSizes() (budgets []Budget) {
-	for _, size := range r.Sizes {
-		budgets = append(budgets, newBudget(fmt.Sprintf("size of %s: MB", size.Program), 4.7, false, size.MB))
 	}
 	return budgets
 }

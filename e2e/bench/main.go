@@ -143,7 +143,7 @@ func outside(ctx context.Context, o options) (r *Report, err error) {
 	if r, err = newReport(o.workers); err != nil {
 		return nil, err
 	}
-	if err := r.weigh(o.bin); err != nil {
+	if err := r.readGoVersion(o.bin); err != nil {
 		return nil, err
 	}
 	scratch, err := os.MkdirTemp(o.dir, "underlay-bench-")
@@ -196,7 +196,6 @@ func outside(ctx context.Context, o options) (r *Report, err error) {
 	if !ran {
 		return nil, fmt.Errorf("-run %q: no section of that name", o.only)
 	}
-	r.Budgets = append(r.Budgets, r.judgeSizes()...)
 	return r, nil
 }
 

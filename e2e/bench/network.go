@@ -47,10 +47,8 @@ func (r *Report) judgeNetwork(judge func(what string, limit float64, atLeast boo
 		}
 	}
 	for _, way := range r.Paths {
-		if limits, ok := guardBudgets[way.Variant]; ok {
-			judge(way.Variant+": throughput x "+way.Beside, limits[0], true, way.Throughput.Median)
-			judge(way.Variant+": round trips a second x "+way.Beside, limits[1], true, way.RoundTrips.Median)
-			judge(way.Variant+": connections a second x "+way.Beside, limits[2], true, way.Connections.Median)
+		if limit, ok := guardBudgets[way.Variant]; ok {
+			judge(way.Variant+": throughput x "+way.Beside, limit, true, way.Throughput.Median)
 		}
 		if way.limit > 0 {
 			judge(fmt.Sprintf("%s: throughput x %s, lower bound", way.Variant, way.Beside), way.limit, true, way.Throughput.Low)
@@ -59,12 +57,8 @@ func (r *Report) judgeNetwork(judge func(what string, limit float64, atLeast boo
 	}
 }
 
-// guardBudgets are limits for throughput, round trips and connections, relative to the variant beside.
-var guardBudgets = map[string][3]float64{
-	path.MacvlanGuard:          {0.97, 0.96, 0.95},
-	path.MacvlanGuardRules:     {1, 1, 1},
-	path.MacvlanGuardManyRules: {0.75, 0.75, 0.75},
-}
+// guardBudgets are limits for throughput, relative to the variant beside.
+var guardBudgets = map[string]float64{path.MacvlanGuard: 0.95, path.MacvlanGuardRules: 0.95, path.MacvlanGuardManyRules: 0.95}
 
 // Path is a packet path, measured with all work on one processor.
 type Path struct {

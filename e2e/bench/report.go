@@ -42,7 +42,6 @@ type Report struct {
 	Series  []*Series `json:"series"`
 	Figures []Figure  `json:"figures,omitempty"`
 	Paths   []Path    `json:"paths,omitempty"`
-	Sizes   []Size    `json:"sizes"`
 	Budgets []Budget  `json:"budgets"`
 }
 
@@ -75,12 +74,6 @@ type Figure struct {
 	Value   float64 `json:"value"`
 }
 
-// Size is the size of one of our binaries.
-type Size struct {
-	Program string  `json:"program"`
-	MB      float64 `json:"mb"` // 10^6 bytes
-}
-
 func newReport(workers int) (*Report, error) {
 	r := &Report{Machine: Machine{CPU: "unknown", CPUs: runtime.NumCPU()}, Workers: workers}
 	var name unix.Utsname
@@ -99,22 +92,13 @@ func newReport(workers int) (*Report, error) {
 	return r, nil
 }
 
-// weigh records the sizes of our binaries.
-func (r *Report) weigh(bin string) error {
-	for _, program := range []string{"macvlan", "ipvlan", "underlay"} {
-		path := filepath.Join(bin, program)
-		file, err := os.Stat(path)
-		if err != nil {
-			return err
-		}
-		r.Sizes = append(r.Sizes, Size{program, float64(file.Size()) / 1e6})
-		build, err := buildinfo.ReadFile(path)
-		if err != nil {
-			return err
-		}
+// readGoVersion records with which Go our binaries were built.
+func (r *Report) readGoVersion(bin string) error {
+	build, err := buildinfo.ReadFile(filepath.Join(bin, "macvlan"))
+	if err == nil {
 		r.Machine.Go = build.GoVersion
 	}
-	return nil
+	return err
 }
 
 func (r *Report) find(section, variant, verb string) *Series {
