@@ -108,7 +108,7 @@ func TestGuardLearnedMAC(t *testing.T) {
 	wantOK(t, "MACs", errors.Join(err1, err2))
 	c, err := router.Capture(t.Context(), lab.Parent)
 	wantOK(t, "capture", err)
-	forge(t, plain.Namespace, "eth0", ethernet(to, from, unix.ETH_P_IP, make([]byte, 46)))
+	forge(t, plain.Namespace, "eth0", ethernet(to, from, unix.ETH_P_IP, ipv4(router.addrs[0], one.addrs[0], 17, udp(9, 9999, ""))))
 	forge(t, one.Namespace, "eth0", attacks(one.station, one.station, router)["honest"]) // at once, since broadcasts of the router end the attack
 	eventually(t, "the router receives the frame of a container with guard", func() bool { return len(heard(c.Frames())) == 1 })
 }

@@ -135,7 +135,7 @@ func deny(networks map[string]map[string]*part) (denied []*part) {
 		largest := slices.MaxFunc(all, func(a, b *part) int {
 			return cmp.Or(cmp.Compare(size(a), size(b)), cmp.Compare(a.input.Network, b.input.Network)) // the same at each sync
 		})
-		largest.denied, largest.Identities, largest.Rules = true, nil, nil
+		largest.denied, largest.Identities, largest.Unselected, largest.Rules = true, nil, nil, nil
 		denied = append(denied, largest)
 	}
 }

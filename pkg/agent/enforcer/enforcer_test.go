@@ -6,9 +6,11 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
 	"net/netip"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -534,7 +536,7 @@ func TestMovedPod(t *testing.T) {
 		for _, n := range networks {
 			n.input, _ = b.Input(n.name, n.primary)
 		}
-		if tables, _ := b.compile(networks, nil); len(tables.Endpoints) != tt.written {
+		if tables, _ := b.compile(networks); len(tables.Endpoints) != tt.written {
 			t.Errorf("%+v: endpoints %v", tt, tables.Endpoints)
 		}
 	}
@@ -554,7 +556,7 @@ func TestPrimaryAndSecondary(t *testing.T) {
 	for _, n := range networks {
 		n.input, _ = b.Input(n.name, n.primary)
 	}
-	tables, isolated := b.compile(networks, nil)
+	tables, isolated := b.compile(networks)
 	if secondary, primary := tables.Endpoints[1], tables.Endpoints[2]; !secondary.Ingress || primary.Ingress || secondary.Network == primary.Network {
 		t.Errorf("endpoints %+v", tables.Endpoints)
 	}
@@ -573,7 +575,7 @@ func TestUnguarded(t *testing.T) {
 		pods, _ := b.Pods(t.Context(), attachments)
 		networks := group(attachments, []int{0}, pods)
 		networks["lan eth0"].input, _ = b.Input("lan", true)
-		if tables, isolated := b.compile(networks, nil); len(tables.Endpoints)+len(isolated) > 0 {
+		if tables, isolated := b.compile(networks); len(tables.Endpoints)+len(isolated) > 0 {
 			t.Errorf("endpoints %v, isolations %v", tables.Endpoints, isolated)
 		}
 	}
@@ -624,7 +626,7 @@ func TestTooManyEntries(t *testing.T) {
 		for i := range tt.pods {
 			n.input.Pods = append(n.input.Pods, policy.Pod{Name: types.NamespacedName{Namespace: "large"}, Addresses: []netip.Addr{netip.AddrFrom16([16]byte{0xfd, 13: byte(i >> 16), 14: byte(i >> 8), 15: byte(i)})}})
 		}
-		tables, isolated := b.compile(map[string]*network{"lan": n}, nil)
+		tables, isolated := b.compile(map[string]*network{"lan": n})
 		rules := make(map[uint32]int)
 		for r := range tables.Rules {
 			rules[r.Policy]++
@@ -656,7 +658,7 @@ func TestNewPod(t *testing.T) {
 	n := group(attachments, []int{1, 2}, pods)["lan eth0"]
 	n.input, _ = b.Input("lan", true)
 	n.setAddresses()
-	tables, _ := b.compile(map[string]*network{"lan eth0": n}, nil)
+	tables, _ := b.compile(map[string]*network{"lan eth0": n})
 	if _, ok := tables.Identities[guard.NetworkPrefix{Network: networkNumber("lan eth0"), Prefix: netip.PrefixFrom(web, 32)}]; !ok {
 		t.Errorf("identities %v, want one of %s", tables.Identities, web)
 	}
@@ -676,5 +678,38 @@ func TestFenceInContainer(t *testing.T) {
 	task := &Task{Config: Config{Log: slog.New(slog.NewTextHandler(&log, nil))}}
 	if err := task.startFence(&guard.Guard{}); err != nil || log.Len() > 0 {
 		t.Errorf("the agent tried to load the fence: %v %s", err, &log)
+	}
+}
+
+// TestOwners: the address of a pod stays bound to its container while the pod lists it beyond the DEL. It is not the pod's any more when
+// another one has it.
+func TestOwners(t *testing.T) {
+	t.Parallel()
+	b := newBed(t)
+	addr := netip.MustParseAddr("192.0.2.2")
+	name := func(pod string) types.NamespacedName { return types.NamespacedName{Namespace: "default", Name: pod} }
+	compile := func(holder string, index int) (identities int, owners []guard.Owner) {
+		attachments := []ipam.AttachmentRecord{{Attachment: ipam.AttachmentID{Network: "lan", ContainerID: "db", IfName: "eth0"}}}
+		if holder != "" {
+			attachments = append(attachments, ipam.AttachmentRecord{Attachment: ipam.AttachmentID{Network: "lan", ContainerID: holder, IfName: "eth0"}, Addresses: []netip.Addr{addr}})
+		}
+		networks := group(attachments, []int{7, index}, []types.NamespacedName{name("db"), name(holder)})
+		for _, n := range networks {
+			n.input = policy.Input{Policies: onlyFromWeb(), Pods: []policy.Pod{
+				{Name: name("db"), Labels: map[string]string{"app": "db"}, Local: true},
+				{Name: name("web"), Labels: map[string]string{"app": "web"}, Local: true, Addresses: []netip.Addr{addr}},
+			}}
+			n.setAddresses()
+		}
+		tables, _ := b.compile(networks)
+		return len(tables.Identities), slices.Collect(maps.Values(tables.Owners))
+	}
+	for _, holder := range []string{"web", ""} {
+		if n, owners := compile(holder, 8); n != 1 || !slices.Equal(owners, []guard.Owner{{Index: 8}}) {
+			t.Errorf("held by %q: %d identities, owners %v", holder, n, owners)
+		}
+	}
+	if n, owners := compile("next", 9); n != 0 {
+		t.Errorf("held by another pod: %d identities, owners %v", n, owners)
 	}
 }
