@@ -249,7 +249,7 @@ func (c *call) validate() error {
 		return cni.ConfigErrorf("%s: cannot be combined with linkInContainer: the parent is not on the host", c.hostAccessKey())
 	case c.needsHostAccess() && t.NoHostAccessReason != "":
 		return cni.ConfigErrorf("%s: %s", c.hostAccessKey(), t.NoHostAccessReason)
-	case c.needsHostAccess() && c.ipamType == "":
+	case (c.usesShim() || len(c.Services) > 0) && c.ipamType == "":
 		return cni.ConfigErrorf("%s: needs ipam: the host reaches the container by its address", c.hostAccessKey())
 	case c.needsHostAccess() && t.sharesMAC() && c.ipamType != BuiltinIPAM:
 		return cni.ConfigErrorf("%s: needs ipam of type %q: all links of one parent have its MAC, so only the ledger shows which container has an address", c.hostAccessKey(), BuiltinIPAM)

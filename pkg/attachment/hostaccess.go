@@ -72,7 +72,7 @@ func hostAddrsOn(h *rtnl.Handle, lower, parent rtnl.Link, hostAccess bool) ([]rt
 // chooseHostAddresses returns, for each address of the container, the host address by which it
 // reaches the host. Address families without a host address are left out.
 func (a *attempt) chooseHostAddresses() (map[netip.Prefix]netip.Addr, error) {
-	if !a.needsHostAccess() {
+	if !a.needsHostAccess() || a.Guard && a.ipamType == "" { // then the container finds its addresses and the host itself
 		return nil, nil
 	}
 	hostAddrs, err := hostAddrsOn(a.parentNL, a.lower, a.parent.Link, true)
