@@ -131,7 +131,7 @@ func TestLibraries(t *testing.T) {
 		importers []string
 		reason    string
 	}{
-		{"github.com/vishvananda/netlink", []string{"pkg/rtnl", "pkg/link", "pkg/routetable", "pkg/vxlan", "plugins/networks", "pkg/testutil"},
+		{"github.com/vishvananda/netlink", []string{"pkg/rtnl", "pkg/link", "pkg/guard", "pkg/routetable", "pkg/vxlan", "plugins/networks", "pkg/testutil"},
 			"the kernel packages, and netlink messages of nftables"},
 		{"sigs.k8s.io/knftables", []string{"pkg/nftables"}, "it runs nft, for which a plugin has no time"},
 		{"go.etcd.io/bbolt", []string{"ipam/ledger"}, "one way into the ledger"},
@@ -170,7 +170,7 @@ func TestLibraries(t *testing.T) {
 func TestPluginDependencies(t *testing.T) {
 	banned := []struct{ name, reason string }{
 		{"net/http", "a claim is one JSON request and one response on a unix socket"},
-		{"crypto", "half a millisecond at each start"},
+		{"crypto/tls", "it comes with net/http"},
 		{"google.golang.org/protobuf", "its init functions are slow; it comes with gRPC"},
 		{"github.com/containerd", "it comes with gRPC; the agent uses it"},
 		{"google.golang.org/grpc", "1,000 packages"},
@@ -186,7 +186,7 @@ func TestPluginDependencies(t *testing.T) {
 		{"html/template", "as text/template"},
 	}
 	// networks runs once per pod, on Kubernetes alone. It executes other plugins with libcni, and asks the agent over HTTP.
-	allowed := map[string][]string{"plugins/networks": {"net/http", "crypto", "go.opentelemetry.io"}}
+	allowed := map[string][]string{"plugins/networks": {"net/http", "crypto/tls", "go.opentelemetry.io"}}
 	programs := 0
 	for _, p := range allPackages(t) {
 		if p.Name != "main" || !under(p.folder(), "plugins") && !under(p.folder(), "ipam/plugin") {

@@ -101,9 +101,9 @@ type Task struct {
 	isolated  atomic.Pointer[[]api.Isolation]
 	// owners are the containers that have had the addresses of local pods. A pod may list its address beyond the DEL.
 	owners map[guard.NetworkPrefix]guard.Owner
-	// parentNames has the names of the parents of guarded containers. cleaned: the maps have no stale entries since the last
+	// parentNames has the parents of guarded containers, with their indexes; 0 if one is missing. cleaned: the maps have no stale entries since the last
 	// guarded container ended. scanned is when the links of the host were last read.
-	parentNames atomic.Pointer[map[string]bool]
+	parentNames atomic.Pointer[map[string]int]
 	cleaned     bool
 	scanned     time.Time
 
@@ -125,7 +125,7 @@ func New(c Config) *Task {
 	}
 	c.Registry.MustRegister(t.dropped, t.flows, t.maxFlows)
 	t.isolated.Store(&[]api.Isolation{})
-	t.parentNames.Store(&map[string]bool{})
+	t.parentNames.Store(&map[string]int{})
 	return t
 }
 
@@ -220,12 +220,14 @@ func (t *Task) giveCarriers(ctx context.Context, h *rtnl.Handle) {
 func (t *Task) watchParents(ctx context.Context, h *rtnl.Handle) {
 	err := h.Watch(ctx, []int{unix.RTNLGRP_LINK, unix.RTNLGRP_IPV4_IFADDR, unix.RTNLGRP_IPV6_IFADDR}, func(m rtnl.Message) {
 		names := *t.parentNames.Load()
-		if len(names) == 0 {
-			return
-		}
+		concerns := false
 		if m.Type == unix.RTM_NEWADDR || m.Type == unix.RTM_DELADDR {
-			t.changed.Notify()
-		} else if l, err := m.Link(); err == nil && names[l.Name] {
+			addr := m.IfAddrmsg()
+			concerns = addr != nil && slices.Contains(slices.Collect(maps.Values(names)), int(addr.Index))
+		} else if l, err := m.Link(); err == nil {
+			_, concerns = names[l.Name]
+		}
+		if concerns {
 			t.changed.Notify()
 		}
 	}, t.changed.Notify)
@@ -305,7 +307,7 @@ func (t *Task) maintain(ctx context.Context, h *rtnl.Handle) (loaded bool, err e
 	inUse, err := guard.InUse(h)
 	if err != nil || !inUse {
 		t.written = nil // the next maps may be others
-		t.parentNames.Store(&map[string]bool{})
+		t.parentNames.Store(&map[string]int{})
 		t.flows.Set(0)
 		if err == nil && !t.cleaned {
 			err = t.deleteStaleEntries(ctx, h)
@@ -364,7 +366,7 @@ func (t *Task) parents(ctx context.Context, h *rtnl.Handle) (map[int]rtnl.Link, 
 	for _, l := range list {
 		links[l.Name] = l
 	}
-	out, names := make(map[int]rtnl.Link), make(map[string]bool)
+	out, names := make(map[int]rtnl.Link), make(map[string]int)
 	for _, a := range all {
 		if !a.Shared.Guard {
 			continue
@@ -373,8 +375,8 @@ func (t *Task) parents(ctx context.Context, h *rtnl.Handle) (map[int]rtnl.Link, 
 		if a.Shared.VLAN != 0 {
 			name = link.VLANName(name, a.Shared.VLAN)
 		}
-		names[name] = true
 		parent, exists := links[name]
+		names[name] = parent.Index
 		if end, attached := links[link.HostVethName(a.Attachment.String())]; exists && attached {
 			out[end.Index] = parent
 		}
