@@ -23,7 +23,10 @@ func ParseAllowedAddresses(field string, texts []string) ([]netip.Prefix, error)
 			return nil, FieldErrorf(fmt.Sprintf("%s[%d]", field, i),
 				"%q is neither an address such as 192.0.2.250 nor a prefix such as 10.8.0.0/16", text)
 		}
-		out = append(out, p.Masked())
+		if p != p.Masked() { // as keepalived.conf has a virtual address
+			return nil, FieldErrorf(fmt.Sprintf("%s[%d]", field, i), "%q has bits set after its prefix; write %s for this address, or %s for all of the subnet", text, p.Addr(), p.Masked())
+		}
+		out = append(out, p)
 	}
 	return out, nil
 }

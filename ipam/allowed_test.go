@@ -20,10 +20,12 @@ func wantFieldError(t *testing.T, input any, err error, want string) {
 
 func TestParseAllowedAddresses(t *testing.T) {
 	t.Parallel()
-	got, err := ParseAllowedAddresses("allowedAddresses", []string{"192.0.2.250", "10.8.0.1/16", "2001:db8::1", "::/0"})
+	got, err := ParseAllowedAddresses("allowedAddresses", []string{"192.0.2.250", "10.8.0.0/16", "2001:db8::1", "::/0"})
 	if want := "[192.0.2.250/32 10.8.0.0/16 2001:db8::1/128 ::/0]"; err != nil || fmt.Sprint(got) != want {
 		t.Errorf("got %v, %v; want %s", got, err, want)
 	}
+	_, err = ParseAllowedAddresses("allowedAddresses", []string{"192.0.2.250/24"})
+	wantFieldError(t, "a subnet", err, "write 192.0.2.250 for this address, or 192.0.2.0/24 for all")
 	for _, text := range []string{"", "192.0.2", "192.0.2.1/33", "fe80::1%eth0"} {
 		_, err := ParseAllowedAddresses("allowedAddresses", []string{text})
 		wantFieldError(t, text, err, fmt.Sprintf("allowedAddresses[0]: %q is neither an address", text))

@@ -45,7 +45,7 @@ func DecodeStrict(data []byte, path string, v any, ignored ...string) error {
 			continue
 		}
 		msg := fmt.Sprintf("unknown key (value %s)", short(raw[k]))
-		if near := nearest(k, known); near != "" {
+		if near := Nearest(k, known); near != "" {
 			msg += fmt.Sprintf("; did you mean %q?", near)
 		}
 		return &FieldError{Path: joinPath(path, k), Msg: msg, Code: CodeUnsupportedField}
@@ -140,8 +140,8 @@ func short(raw json.RawMessage) string {
 	return b.String()[:37] + "..."
 }
 
-// nearest returns the most similar of the known keys, or "" if more than a third of the word differs.
-func nearest(word string, known []string) string {
+// Nearest returns the most similar of the known keys, or "" if more than a third of the word differs.
+func Nearest(word string, known []string) string {
 	best, limit := "", max(2, len(word)/3)
 	for _, k := range known {
 		if d := distance(strings.ToLower(word), strings.ToLower(k)); d <= limit {

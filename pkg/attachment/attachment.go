@@ -68,7 +68,7 @@ type Config struct {
 	// host, where kube-proxy is. They imply HostAccess.
 	Services []string `json:"services"`
 	// Guard connects the container through eBPF programs, which check what it sends; see pkg/guard.
-	Guard bool `json:"guard"`
+	Guard bool `json:"guard" protects:""`
 	// AllowedAddresses are prefixes of addresses that a guarded container may use besides those of IPAM.
 	AllowedAddresses []string `json:"allowedAddresses"`
 	// AllowedMACs are MACs, or prefixes of MACs, that a guarded container may use besides that of its link.

@@ -104,6 +104,8 @@ func (v *Veth) deleteUnused(ctx context.Context, network string) error {
 func (c *call) checkVeth(h *rtnl.Handle) (rtnl.Link, error) {
 	l, err := h.LinkByName(HostVethName(c.id))
 	switch alias := hostVethAlias(c.id); {
+	case errors.Is(err, rtnl.ErrNotFound) && c.linkType.Veth == nil:
+		return l, cni.CheckErrorf("guard: the host's end of the veth pair: %w; if the container was attached before guard was set, restart it", err)
 	case err != nil:
 		return l, cni.CheckErrorf("the host's end of the veth pair: %w", err)
 	case l.Alias != alias:

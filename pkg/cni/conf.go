@@ -81,6 +81,9 @@ func Decode(stdin []byte, conf any) error {
 	for _, field := range reflect.VisibleFields(v.Type()) {
 		key := field.Tag.Get("json")
 		value, ok := lookUp(raw, key)
+		if _, protects := field.Tag.Lookup("protects"); protects && !ok && first == nil {
+			first = misspelt(raw, key)
+		}
 		if key == "" || !ok {
 			continue
 		}
@@ -90,6 +93,17 @@ func Decode(stdin []byte, conf any) error {
 		}
 	}
 	return first
+}
+
+// misspelt returns an error if an object has a key that resembles key. Decode ignores other unknown keys, but not those that may stand
+// for a field with the tag protects: the container would be without its protection, and nobody would know.
+func misspelt(raw map[string]json.RawMessage, key string) error {
+	for k := range raw {
+		if ipam.Nearest(k, []string{key}) != "" {
+			return ConfigErrorf("%s: unknown key; did you mean %q?", k, key)
+		}
+	}
+	return nil
 }
 
 func lookUp(raw map[string]json.RawMessage, key string) (json.RawMessage, bool) {

@@ -23,6 +23,7 @@ func TestLoad(t *testing.T) {
 		{"nopromisc elsewhere", `{"name":"n","nopromisc":true}`, "nopromisc: needs mode passthru, and mode is bridge"},
 		{"wrong type", `{"name":"n","mtu":"1500"}`, "mtu: has a string where an integer is needed"},
 		{"negative queue", `{"name":"n","bcqueuelen":-1}`, "bcqueuelen: has number -1 where an integer from 0 is needed"},
+		{"misspelt guard", `{"name":"n","gaurd":true}`, `gaurd: unknown key; did you mean "guard"?`},
 		{"no JSON", `{"name":`, "network configuration: unexpected end"},
 	}
 	for _, tt := range tests {
