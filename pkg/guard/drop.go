@@ -21,7 +21,7 @@ type Reason struct {
 
 var reasons = [bpfReasonREASONS]Reason{
 	bpfReasonUNKNOWN_SENDER:      {Name: "unknown sender", Advice: "sent before ADD or after DEL"},
-	bpfReasonSOURCE_MAC:          {Name: "source MAC", Spoofed: true, Advice: "to allow another MAC, add it to allowedMACs"},
+	bpfReasonSOURCE_MAC:          {Name: "source MAC", Spoofed: true, Advice: "on macvlan, add another MAC to allowedMACs; for keepalived with use_vmac, add the virtual address to allowedAddresses"},
 	bpfReasonSOURCE_ADDRESS:      {Name: "source address", Spoofed: true, Advice: "to allow another address, add it to allowedAddresses"},
 	bpfReasonARP_SENDER:          {Name: "ARP sender", Spoofed: true, Advice: "to allow another address or MAC, add it to allowedAddresses or allowedMACs"},
 	bpfReasonNEIGHBOUR_DISCOVERY: {Name: "neighbour discovery", Spoofed: true, Advice: "to allow another address, add it to allowedAddresses; a router needs ::/0 there"},

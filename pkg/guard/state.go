@@ -18,6 +18,10 @@ type State struct {
 	Addresses []netip.Addr
 	// Allowed are further addresses that the container may use.
 	Allowed []netip.Prefix
+	// AllowedMACs, EtherTypes and HostAccess are as in Endpoint.
+	AllowedMACs []MACRange
+	EtherTypes  []uint16
+	HostAccess  bool
 	// Groups are the multicast groups that it has joined. AllGroups: it gets the others, too.
 	Groups    []netip.Addr
 	AllGroups bool
@@ -45,7 +49,14 @@ func (g *Guard) State(index int) (s State, ok bool, err error) {
 	}
 	s = State{Index: index, Parent: int(e.Parent), Mode: e.mode(), MAC: e.Mac[:], Addresses: e.addresses(),
 		Ingress: e.Flags&bpfFlagINGRESS_POLICY != 0, Egress: e.Flags&bpfFlagEGRESS_POLICY != 0, AwaitsPolicy: e.Flags&bpfFlagAWAITS_POLICY != 0}
-	var errs [5]error
+	s.HostAccess = e.Flags&bpfFlagHOST_ACCESS != 0
+	for _, t := range e.EtherTypes {
+		if t != 0 {
+			s.EtherTypes = append(s.EtherTypes, swap(t))
+		}
+	}
+	var errs [6]error
+	s.AllowedMACs, errs[5] = g.allowedMACs(key)
 	for reason := range bpfReasonREASONS {
 		if n, ok, _ := lookup[uint64](g.maps.Drops, bpfDropKey{Index: key, Reason: reason}); ok {
 			s.Drops = append(s.Drops, Drop{Index: index, Reason: reasons[reason], Count: n})
@@ -99,6 +110,29 @@ func (g *Guard) allowed(index uint32) (out []netip.Prefix, err error) {
 	}
 	slices.SortFunc(out, netip.Prefix.Compare)
 	return out, err
+}
+
+func (g *Guard) allowedMACs(index uint32) (out []MACRange, err error) {
+	all, err := entries[bpfPrefixKey, uint32](g.maps.SourceMacs)
+	for k := range all {
+		if k.Scope == index {
+			out = append(out, MACRange{[6]byte(k.Address.Bytes[:]), int(k.Prefixlen) - scopeBits})
+		}
+	}
+	slices.SortFunc(out, func(a, b MACRange) int { return slices.Compare(a.MAC[:], b.MAC[:]) })
+	return out, err
+}
+
+// ReachesHost reports whether the host gets a packet to an address that a container sends to the host's MAC.
+func (g *Guard) ReachesHost(s State, addr netip.Addr) (bool, error) {
+	kind, ok, err := lookup[bpfHostPrefix](g.maps.HostPrefixes, prefixKey(uint32(s.Parent), hostPrefix(addr)))
+	return s.Parent == 0 || s.HostAccess || ok && (kind == bpfHostPrefixHOST_ADDRESS || s.Mode == ModeBridge), err
+}
+
+// IsAllowedOn reports whether an address is among the further ones of some container on a parent.
+func (g *Guard) IsAllowedOn(parent int, addr netip.Addr) (bool, error) {
+	_, ok, err := lookup[uint32](g.maps.SourcePrefixes, prefixKey(uint32(parent), hostPrefix(addr)))
+	return ok, err
 }
 
 // groups returns the multicast groups of an endpoint, sorted.

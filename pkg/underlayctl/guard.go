@@ -51,8 +51,12 @@ func (a *app) guardProblems(ctx context.Context) (problems []string, err error) 
 // guardView is what the programs know of an attachment.
 type guardView struct {
 	ipam.AttachmentID
-	Addresses []netip.Addr   `json:"addresses"`
-	Allowed   []netip.Prefix `json:"allowedAddresses,omitempty"`
+	MAC         string         `json:"mac"`
+	Addresses   []netip.Addr   `json:"addresses"`
+	Allowed     []netip.Prefix `json:"allowedAddresses,omitempty"`
+	AllowedMACs []string       `json:"allowedMACs,omitempty"`
+	EtherTypes  []string       `json:"allowedEtherTypes,omitempty"`
+	HostAccess  bool           `json:"hostAccess,omitempty"`
 	// Groups are the multicast groups that the container has joined. AllGroups: it gets the others, too.
 	Groups    []netip.Addr `json:"groups,omitempty"`
 	AllGroups bool         `json:"allGroups,omitempty"`
@@ -128,6 +132,13 @@ func (a *app) guardShow() *cobra.Command {
 
 func newGuardView(id ipam.AttachmentID, s guard.State) guardView {
 	v := guardView{AttachmentID: id, Addresses: s.Addresses, Allowed: s.Allowed, Groups: s.Groups, AllGroups: s.AllGroups, AwaitsPolicy: s.AwaitsPolicy, Flows: s.Flows}
+	v.MAC, v.HostAccess = s.MAC.String(), s.HostAccess
+	for _, r := range s.AllowedMACs {
+		v.AllowedMACs = append(v.AllowedMACs, ipam.MACRange(r).String())
+	}
+	for _, t := range s.EtherTypes {
+		v.EtherTypes = append(v.EtherTypes, fmt.Sprintf("%#04x", t))
+	}
 	for _, d := range s.Drops {
 		v.Drops = append(v.Drops, dropView{d.Reason.Name, d.Count, d.Reason.Advice})
 	}
@@ -195,11 +206,21 @@ func describePorts(r guard.Rule) string {
 func (v guardView) print(t *table) {
 	t.Field("Network", v.Network)
 	t.Field("Interface", v.IfName)
+	t.Field("MAC", v.MAC)
 	for _, a := range v.Addresses {
 		t.Field("Address", a.String())
 	}
 	for _, p := range v.Allowed {
 		t.Field("Also allowed", p.String())
+	}
+	for _, mac := range v.AllowedMACs {
+		t.Field("Also allowed", "MAC "+mac)
+	}
+	for _, kind := range v.EtherTypes {
+		t.Field("Also allowed", "EtherType "+kind)
+	}
+	if v.HostAccess {
+		t.Field("Also allowed", "any address through the host")
 	}
 	if v.AllGroups {
 		t.Field("Groups", "all")

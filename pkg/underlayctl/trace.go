@@ -32,7 +32,8 @@ func (a *app) traceCommand() *cobra.Command {
 		Long: `Follow the path of a packet from an address of a container on this node, or of the
 host, to any other one, hop by hop, until another node or a router has it. The path that
 the network needs is compared with the kernel's. No packet is sent. If network policies drop
-the first packet of a connection, their names are shown. The exit status is 1 if the packet
+the first packet of a connection, their names are shown, also for an address of another
+machine, if TO is a container with policies. The exit status is 1 if the packet
 does not arrive, or takes another path.`,
 		Example: "  underlayctl trace 10.5.1.2 10.5.2.2\n  underlayctl trace 192.0.2.10 192.0.2.11 --port tcp/5432",
 		Args:    cobra.ExactArgs(2),
@@ -98,7 +99,13 @@ type traceEnd struct {
 	node string
 	// policy is nil if no network policy isolates the container.
 	policy *tracePolicy
+	// With guard: noHostAccess: the container sends to the host for the other address, and may not. mayBeAllowed: no container has the address
+	// from IPAM, but those on the parent of the other end have it among their allowedAddresses.
+	noHostAccess, mayBeAllowed bool
 }
+
+// isForeign reports whether the address is neither one of this host nor of its containers.
+func (e traceEnd) isForeign() bool { return e.record == nil && !e.path.Local }
 
 func (e traceEnd) String() string {
 	switch {
@@ -158,7 +165,7 @@ func (a *app) readTraceFacts(cmd *cobra.Command, from, to netip.Addr) (f traceFa
 	if err := cmp.Or(err1, err2, err3, err4); err != nil {
 		f.unknown = "the state of other nodes: " + err.Error()
 	}
-	if f.from.record == nil && !f.from.path.Local {
+	if f.from.isForeign() && f.to.policy == nil {
 		if f.from.node != "" {
 			return f, fmt.Errorf("%s is an address of node %s: run the command there", from, f.from.node)
 		}
@@ -316,12 +323,19 @@ func (t *packetTrace) addDifference(want, have, fix string) {
 // tracePacket computes the path.
 func tracePacket(f traceFacts) packetTrace {
 	t := packetTrace{From: f.from.addr, To: f.to.addr, Differences: []traceDifference{}, Unknown: f.unknown}
+	if f.from.isForeign() {
+		t.addHop("%s, another machine, whose path to this node is not known here", f.from.addr)
+		if t.arrive("%s has %s", f.to, f.to.addr); t.checkCarrier(f, f.to) {
+			t.checkPolicy(f, false)
+		}
+		return t
+	}
 	t.addHop("%s has %s", f.from, f.from.addr)
-	if !t.checkPolicy(f, true) || !t.checkInterface(f) {
+	if !t.checkPolicy(f, true) || !t.checkInterface(f) || !t.checkCarrier(f, f.from) {
 		return t
 	}
 	t.follow(f)
-	if t.Reached && f.from.record != nil { // policies do not apply to what the host sends
+	if t.Reached && t.checkCarrier(f, f.to) && f.from.record != nil { // policies do not apply to what the host sends
 		t.checkPolicy(f, false)
 	}
 	return t
@@ -529,8 +543,13 @@ func (t *packetTrace) bridge(f traceFacts) {
 		t.sameParent(f)
 	case to.path.Local && !from.shared.HostAccess && from.link.Kind != guarded:
 		t.fail(`the kernel passes no packets between %s and its own %s links; set "hostAccess" or "guard" to true in the network configuration`, from.parent, from.link.Kind)
+	case from.noHostAccess:
+		t.fail(`guard lets the container send to this host only for the subnets that the host has on %s; set "hostAccess" to true in the network configuration`, from.parent)
 	case to.path.Local:
 		t.arrive("this host has %s", to.addr)
+	case onLink && to.mayBeAllowed:
+		t.arrive("the network of %s", from.parent)
+		t.Notes = append(t.Notes, fmt.Sprintf("%s is among the allowedAddresses of containers on %s; if one has it, trace to its own address for its network policies", to.addr, from.parent))
 	case onLink && from.shared.Segment.VNI != 0:
 		t.segment(f)
 	case onLink && to.node != "":
@@ -559,6 +578,10 @@ func (t *packetTrace) sameParent(f traceFacts) {
 			t.fail("links on %s do not reach each other in mode %s", f.from.parent, mode)
 			return
 		}
+	}
+	if mac := f.to.link.MAC; f.from.link.Kind == guarded && f.to.link.Kind == "macvlan" && len(mac) > 0 && mac[0]&2 == 0 {
+		t.fail("containers with guard reach those without it only by locally administered MAC addresses, and %s has %s; set guard for both, or use another mac", f.to, mac)
+		return
 	}
 	t.arrive("%s has %s, on %s, too", f.to, f.to.addr, f.to.parent)
 }

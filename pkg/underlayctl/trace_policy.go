@@ -125,6 +125,11 @@ func (a *app) readGuard(cmd *cobra.Command, h *rtnl.Handle, f *traceFacts) error
 		if egress {
 			other = f.to.addr
 		}
+		if egress && s.Parent != 0 {
+			if err := f.readPathOfGuard(g, h, s); err != nil {
+				return err
+			}
+		}
 		if egress && !s.Egress || !egress && !s.Ingress {
 			continue
 		}
@@ -135,6 +140,34 @@ func (a *app) readGuard(cmd *cobra.Command, h *rtnl.Handle, f *traceFacts) error
 		e.policy = &tracePolicy{awaited: s.AwaitsPolicy, rules: slices.DeleteFunc(rules, func(r guard.Rule) bool { return r.Egress != egress })}
 	}
 	return nil
+}
+
+// readPathOfGuard reads what the programs do with the packet of a container on a parent, which has the state s.
+func (f *traceFacts) readPathOfGuard(g *guard.Guard, h *rtnl.Handle, s guard.State) (err error) {
+	if f.to.isForeign() {
+		if f.to.mayBeAllowed, err = g.IsAllowedOn(s.Parent, f.to.addr); err != nil {
+			return err
+		}
+	}
+	next := f.to.path
+	if out := f.from.out; out != nil && out.Via.IsValid() {
+		next, _ = h.RouteGet(out.Via, netip.Addr{}, 0) // without a route, the gateway is not this host
+	}
+	if !next.Local {
+		return nil
+	}
+	reaches, err := g.ReachesHost(s, f.to.addr)
+	f.from.noHostAccess = !reaches
+	return err
+}
+
+// checkCarrier fails if the agent has taken the carrier from a container, and has not given it back.
+func (t *packetTrace) checkCarrier(f traceFacts, e traceEnd) bool {
+	if e.link.Kind != guarded || !e.link.Up || e.link.Carrier || linkProblem(f.links, e.parent) != "" {
+		return true
+	}
+	t.fail("%s has no carrier, although %s has one; the agent gives it back: systemctl start underlayd", e, e.parent)
+	return false
 }
 
 // namePolicies adds the names that the agent knows.

@@ -130,6 +130,12 @@ func TestTracePacket(t *testing.T) {
 		{"guard", guardedOn("a", "192.0.2.10/24", "bridge"), guardedOn("b", "192.0.2.11/24", "bridge"), true, "on eth1, too", ""},
 		{"guard, private", guardedOn("a", "192.0.2.10/24", "private"), macvlan("b", "192.0.2.11/24", "bridge"), false, "do not reach each other in mode private", ""},
 		{"guard, to the parent's host", guardedOn("a", "192.0.2.10/24", "bridge"), host, true, "this host has 192.0.2.1", ""},
+		{"guard, to another address of the host", with(guardedOn("a", "192.0.2.10/24", "bridge"), func(e *traceEnd) { e.noHostAccess = true }), host, false, `set "hostAccess"`, ""},
+		{"guard, without its carrier", with(guardedOn("a", "192.0.2.10/24", "bridge"), func(e *traceEnd) { e.link.Up = true }), host, false, "systemctl start underlayd", ""},
+		{"guard, to a universal MAC", guardedOn("a", "192.0.2.10/24", "bridge"),
+			with(macvlan("b", "192.0.2.11/24", "bridge"), func(e *traceEnd) { e.link.MAC = []byte{0, 0, 0x5e, 0, 0x53, 1} }), false, "locally administered", ""},
+		{"guard, from another machine", remote("192.0.2.99", dev("eth1")),
+			with(guardedOn("b", "192.0.2.11/24", "bridge"), func(e *traceEnd) { e.policy = &tracePolicy{} }), false, "allowed from 192.0.2.99: nothing", ""},
 		{"guard, from the parent's host", host, guardedOn("b", "192.0.2.11/24", "bridge"), true, "container b", ""},
 
 		{"in a segment", with(macvlan("s", "10.9.0.1/24", "bridge"), segment), remote("10.9.0.4", dev("eth1")), true, "segment 7, MAC 02:00:5e:00:53:01; node h2 has 10.9.0.4", ""},
