@@ -88,17 +88,19 @@ __noinline bool has_room(const struct flow_key *key, __u32 direction)
 	const __u32 host = 0;
 	if (!key || direction == NODE)
 		return direction == NODE;
-	struct flow_count *own = bpf_map_lookup_elem(&flow_counts, &key->index), *all = bpf_map_lookup_elem(&flow_counts, &host);
+	__u32 index = key->index;
+	struct flow_count *own = bpf_map_lookup_elem(&flow_counts, &index), *all = bpf_map_lookup_elem(&flow_counts, &host);
 	return own && all && own->flows[class_of(key, direction)] < max_flows - all->flows[0];
 }
 
 // insert_flow adds a flow, or replaces its state. It returns false if the table or the memory is full.
-__noinline bool insert_flow(const struct flow_key *key, const struct flow_state *state)
+__noinline bool insert_flow(const struct flow_key *of, const struct flow_state *state)
 {
 	const int monotonic = 1; // CLOCK_MONOTONIC
 	static const struct flow empty;
-	if (!key || !state)
+	if (!of || !state)
 		return false;
+	const struct flow_key copy = *of, *key = &copy;
 	bool is_new = !bpf_map_update_elem(&flows, key, &empty, BPF_NOEXIST);
 	struct flow *flow = bpf_map_lookup_elem(&flows, key);
 	if (!flow)

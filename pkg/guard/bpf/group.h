@@ -45,10 +45,13 @@ __noinline bool wants(const struct endpoint *endpoint, __u32 index, const struct
 }
 
 // set_member joins or leaves a group.
-__noinline int set_member(const struct membership *key, bool joins)
+__noinline int set_member(const struct membership *of, bool joins)
 {
 	const bool member = true;
-	struct activity *activity = key ? bpf_map_lookup_elem(&activities, &key->index) : 0;
+	if (!of)
+		return 0;
+	const struct membership copy = *of, *key = &copy;
+	struct activity *activity = bpf_map_lookup_elem(&activities, &key->index);
 	if (!activity)
 		return 0;
 	if (!joins) {

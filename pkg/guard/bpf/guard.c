@@ -8,7 +8,8 @@
 // This file delivers. sender.h, policy.h and rate.h decide.
 //
 // Functions that are not inlined keep the stack small, of which a chain of calls has 512 bytes. The verifier checks each by
-// itself, with any arguments, so they check their pointers.
+// itself, with any arguments, so they check their pointers. Before Linux 6.2, such an argument cannot be the key of a map, so
+// they copy keys to their stack.
 
 #include "group.h"
 #include "policy.h"

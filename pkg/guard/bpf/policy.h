@@ -206,6 +206,24 @@ __noinline enum reason ask_group(const struct flow_key *key, __u32 direction)
 	return has_room(key, direction) && insert_flow(&group, &state) ? PASS : FLOW_TABLE_FULL;
 }
 
+// begin_handshake adds the handshake of an inbound TCP connection.
+__noinline int begin_handshake(const struct flow_key *of, __u32 direction, __u32 revision)
+{
+	if (!of)
+		return 0;
+	struct flow_key key = *of;
+	struct handshake handshake = {.revision = revision, .direction = direction};
+	return bpf_map_update_elem(&handshakes, &key, &handshake, BPF_NOEXIST);
+}
+
+__noinline int end_handshake(const struct flow_key *of)
+{
+	if (!of)
+		return 0;
+	struct flow_key key = *of;
+	return bpf_map_delete_elem(&handshakes, &key);
+}
+
 // follow_handshake moves an inbound TCP connection to the table when it is established: the peer acknowledges the SYN of the
 // container, or the container sends something else than that.
 __noinline enum reason follow_handshake(struct __sk_buff *skb, const struct flow_key *key, struct handshake *handshake, const struct packet *packet, bool egress)
@@ -224,7 +242,7 @@ __noinline enum reason follow_handshake(struct __sk_buff *skb, const struct flow
 	follow_tcp(skb, &state, packet, egress ? EGRESS : INGRESS);
 	if (!has_room(key, handshake->direction) || !insert_flow(key, &state))
 		return FLOW_TABLE_FULL;
-	bpf_map_delete_elem(&handshakes, key);
+	end_handshake(key);
 	return PASS;
 }
 
@@ -247,19 +265,13 @@ static __always_inline bool continues(struct __sk_buff *skb, const struct endpoi
 	return true;
 }
 
-// check_first decides on a packet that belongs to no flow.
+// check_first decides on a packet that belongs to no flow or handshake.
 __noinline enum reason check_first(struct __sk_buff *skb, const struct endpoint *endpoint, const struct flow_key *key, const struct packet *packet, __u32 direction)
 {
 	if (!endpoint || !key || !packet)
 		return MALFORMED;
 	bool egress = direction == EGRESS, tcp = packet->protocol == IPPROTO_TCP;
 	bool to_group = !tcp && is_to_group(endpoint, packet);
-	struct handshake *known = tcp ? bpf_map_lookup_elem(&handshakes, key) : 0;
-	if (known && !(egress && is_request(packet))) {
-		if (!continues(skb, endpoint, key, packet, direction, &known->direction, &known->revision))
-			return POLICY;
-		return follow_handshake(skb, key, known, packet, egress);
-	}
 	__u32 revision = current_revision(); // before the rules, which may change meanwhile
 	if (!may_begin(skb, endpoint, key, direction)) {
 		bool may_answer = !to_group && (packet->protocol == IPPROTO_UDP || is_echo_reply(packet));
@@ -275,8 +287,7 @@ __noinline enum reason check_first(struct __sk_buff *skb, const struct endpoint 
 		return begin_flow(skb, key, packet, direction, revision);
 	if (!has_room(key, direction))
 		return FLOW_TABLE_FULL;
-	struct handshake handshake = {.revision = revision, .direction = direction};
-	bpf_map_update_elem(&handshakes, key, &handshake, BPF_NOEXIST);
+	begin_handshake(key, direction, revision);
 	return PASS;
 }
 
@@ -297,13 +308,18 @@ __noinline enum reason check_policy(struct __sk_buff *skb, const struct endpoint
 	if (is_icmp_error(packet))
 		return read_quoted(skb, packet, &key, egress) && is_allowed(skb, endpoint, &key) ? PASS : POLICY;
 	struct flow *flow = bpf_map_lookup_elem(&flows, &key);
-	enum reason reason = PASS;
-	if (!flow)
+	bool may_shake = !flow && packet->protocol == IPPROTO_TCP && !(egress && is_request(packet));
+	struct handshake *handshake = may_shake ? bpf_map_lookup_elem(&handshakes, &key) : 0;
+	enum reason reason = POLICY;
+	if (handshake) {
+		if (continues(skb, endpoint, &key, packet, direction, &handshake->direction, &handshake->revision))
+			reason = follow_handshake(skb, &key, handshake, packet, egress);
+	} else if (!flow) {
 		reason = check_first(skb, endpoint, &key, packet, direction);
-	else if (continues(skb, endpoint, &key, packet, direction, &flow->state.direction, &flow->state.revision))
+	} else if (continues(skb, endpoint, &key, packet, direction, &flow->state.direction, &flow->state.revision)) {
 		follow(skb, &key, flow, packet, egress ? EGRESS : INGRESS);
-	else
-		reason = POLICY;
+		reason = PASS;
+	}
 	if (reason == PASS && packet->fragment == FIRST)
 		note_peer(index, FRAGMENTS, &key.remote, DATAGRAMS);
 	return reason;
