@@ -75,6 +75,8 @@ __noinline bool is_link_protocol(const struct endpoint *endpoint, __u32 index, c
 		return false;
 	if (packet->type == ROUTER_ADVERTISEMENT || packet->type == REDIRECT)
 		return is_link_local(source);
+	if (egress && packet->transport != ETH_HLEN + 40) // a routing header would take it to another destination
+		return false;
 	if (egress)
 		return is_link_local(source) || is_link_group(destination) || place_of(endpoint, destination) == ON_LINK ||
 		       (packet->type == NEIGHBOUR_ADVERTISEMENT && is_peer(index, SOLICITED, destination));
