@@ -37,6 +37,14 @@ type bpfAddressKey struct {
 	Address bpfAddress
 }
 
+type bpfCounter uint32
+
+const (
+	bpfCounterREVISION  bpfCounter = 0
+	bpfCounterHAS_RULES bpfCounter = 1
+	bpfCounterCOUNTERS  bpfCounter = 2
+)
+
 type bpfDirection uint32
 
 const (
@@ -104,12 +112,13 @@ const (
 	bpfFlowClassOUTBOUND      bpfFlowClass = 0
 	bpfFlowClassINBOUND_TCP   bpfFlowClass = 1
 	bpfFlowClassINBOUND_OTHER bpfFlowClass = 2
-	bpfFlowClassFLOW_CLASSES  bpfFlowClass = 3
+	bpfFlowClassOF_NODE       bpfFlowClass = 3
+	bpfFlowClassFLOW_CLASSES  bpfFlowClass = 4
 )
 
 type bpfFlowCount struct {
 	_     structs.HostLayout
-	Flows [3]int64
+	Flows [4]int64
 }
 
 type bpfFlowKey struct {
@@ -261,6 +270,7 @@ type bpfVirtualRouter struct {
 const (
 	bpfMapActivities     = "activities"
 	bpfMapAddresses      = "addresses"
+	bpfMapCounters       = "counters"
 	bpfMapDrops          = "drops"
 	bpfMapEndpoints      = "endpoints"
 	bpfMapFdb            = "fdb"
@@ -274,7 +284,6 @@ const (
 	bpfMapMemberships    = "memberships"
 	bpfMapParents        = "parents"
 	bpfMapPeers          = "peers"
-	bpfMapRevision       = "revision"
 	bpfMapRules          = "rules"
 	bpfMapSourceMacs     = "source_macs"
 	bpfMapSourcePrefixes = "source_prefixes"
@@ -284,6 +293,7 @@ const (
 	bpfProgFromNetwork   = "from_network"
 	bpfProgRestoreFlow   = "restore_flow"
 	bpfProgToContainer   = "to_container"
+	bpfVarCounterType    = "counter_type"
 	bpfVarDirectionType  = "direction_type"
 	bpfVarMaxFlows       = "max_flows"
 	bpfVarSavedFlowType  = "saved_flow_type"
@@ -344,6 +354,7 @@ type bpfProgramSpecs struct {
 type bpfMapSpecs struct {
 	Activities     *ebpf.MapSpec `ebpf:"activities"`
 	Addresses      *ebpf.MapSpec `ebpf:"addresses"`
+	Counters       *ebpf.MapSpec `ebpf:"counters"`
 	Drops          *ebpf.MapSpec `ebpf:"drops"`
 	Endpoints      *ebpf.MapSpec `ebpf:"endpoints"`
 	Fdb            *ebpf.MapSpec `ebpf:"fdb"`
@@ -357,7 +368,6 @@ type bpfMapSpecs struct {
 	Memberships    *ebpf.MapSpec `ebpf:"memberships"`
 	Parents        *ebpf.MapSpec `ebpf:"parents"`
 	Peers          *ebpf.MapSpec `ebpf:"peers"`
-	Revision       *ebpf.MapSpec `ebpf:"revision"`
 	Rules          *ebpf.MapSpec `ebpf:"rules"`
 	SourceMacs     *ebpf.MapSpec `ebpf:"source_macs"`
 	SourcePrefixes *ebpf.MapSpec `ebpf:"source_prefixes"`
@@ -368,6 +378,7 @@ type bpfMapSpecs struct {
 //
 // It can be passed ebpf.CollectionSpec.Assign.
 type bpfVariableSpecs struct {
+	CounterType   *ebpf.VariableSpec `ebpf:"counter_type"`
 	DirectionType *ebpf.VariableSpec `ebpf:"direction_type"`
 	MaxFlows      *ebpf.VariableSpec `ebpf:"max_flows"`
 	SavedFlowType *ebpf.VariableSpec `ebpf:"saved_flow_type"`
@@ -395,6 +406,7 @@ func (o *bpfObjects) Close() error {
 type bpfMaps struct {
 	Activities     *ebpf.Map `ebpf:"activities"`
 	Addresses      *ebpf.Map `ebpf:"addresses"`
+	Counters       *ebpf.Map `ebpf:"counters"`
 	Drops          *ebpf.Map `ebpf:"drops"`
 	Endpoints      *ebpf.Map `ebpf:"endpoints"`
 	Fdb            *ebpf.Map `ebpf:"fdb"`
@@ -408,7 +420,6 @@ type bpfMaps struct {
 	Memberships    *ebpf.Map `ebpf:"memberships"`
 	Parents        *ebpf.Map `ebpf:"parents"`
 	Peers          *ebpf.Map `ebpf:"peers"`
-	Revision       *ebpf.Map `ebpf:"revision"`
 	Rules          *ebpf.Map `ebpf:"rules"`
 	SourceMacs     *ebpf.Map `ebpf:"source_macs"`
 	SourcePrefixes *ebpf.Map `ebpf:"source_prefixes"`
@@ -419,6 +430,7 @@ func (m *bpfMaps) Close() error {
 	return _BpfClose(
 		m.Activities,
 		m.Addresses,
+		m.Counters,
 		m.Drops,
 		m.Endpoints,
 		m.Fdb,
@@ -432,7 +444,6 @@ func (m *bpfMaps) Close() error {
 		m.Memberships,
 		m.Parents,
 		m.Peers,
-		m.Revision,
 		m.Rules,
 		m.SourceMacs,
 		m.SourcePrefixes,
@@ -444,6 +455,7 @@ func (m *bpfMaps) Close() error {
 //
 // It can be passed to loadBpfObjects or ebpf.CollectionSpec.LoadAndAssign.
 type bpfVariables struct {
+	CounterType   *ebpf.Variable `ebpf:"counter_type"`
 	DirectionType *ebpf.Variable `ebpf:"direction_type"`
 	MaxFlows      *ebpf.Variable `ebpf:"max_flows"`
 	SavedFlowType *ebpf.Variable `ebpf:"saved_flow_type"`

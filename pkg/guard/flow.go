@@ -42,11 +42,11 @@ func (g *Guard) flowsOf(index uint32) (sum int, err error) {
 
 // recheckFlows has the policies decide again on each flow, at its next packet.
 func (g *Guard) recheckFlows() error {
-	revision, _, err := lookup[uint32](g.maps.Revision, uint32(0))
+	revision, _, err := lookup[uint32](g.maps.Counters, bpfCounterREVISION)
 	if err != nil {
 		return err
 	}
-	return put(g.maps.Revision, uint32(0), revision+1, ebpf.UpdateAny)
+	return put(g.maps.Counters, bpfCounterREVISION, revision+1, ebpf.UpdateAny)
 }
 
 // restoreFlow adds a flow to the table, or replaces its state.
@@ -128,7 +128,7 @@ func (g *Guard) seedFlows(index uint32, e bpfEndpoint, ns *netns.NS, host, seede
 		found, err = connections()
 		return err
 	})
-	revision, _, err := lookup[uint32](g.maps.Revision, uint32(0))
+	revision, _, err := lookup[uint32](g.maps.Counters, bpfCounterREVISION)
 	w := writer{err}
 	for s, inbound := range found {
 		if seeded[s] || e.Flags&bpfFlagHAS_PREFIXES == 0 && !slices.Contains(e.addresses(), s.local.Addr()) {

@@ -293,12 +293,13 @@ func TestTimeouts(t *testing.T) {
 		{"RST of the container", 10, accepted(5, out(segment(80, 5, rstFlag, 5001, 0, "")))},
 		{"a peer that is gone", 300, accepted(6, out(segment(80, 6, ackFlag, 5001, 1001, "data")))},
 		{"acknowledged data", 5 * day, accepted(7, out(segment(80, 7, ackFlag, 5001, 1001, "data")), in(segment(7, 80, ackFlag, 1001, 5005, "")))},
-		{"one FIN", 3600, accepted(8, ownFIN(8), in(segment(8, 80, ackFlag, 1001, 5002, "")))},
-		{"two FINs", 10, accepted(9, ownFIN(9), in(segment(9, 80, finFlag|ackFlag, 1001, 5002, "")))},
-		{"the same ports again", 5 * day, accepted(10, slices.Concat([]step{ownFIN(10), in(segment(10, 80, finFlag|ackFlag, 1001, 5002, ""))}, accepted(10))...)},
-		{"SYN without an answer", 30, []step{out(segment(80, 11, synFlag, 1, 0, ""))}},
-		{"datagram without an answer", 30, []step{out(message(80, 12, ""))}},
-		{"datagram with an answer", 120, []step{out(message(80, 13, "")), in(message(13, 80, ""))}},
+		{"FIN of a stranger", 5 * day, accepted(8, in(segment(8, 80, finFlag|ackFlag, 1<<30, 5001, "")))},
+		{"one FIN", 3600, accepted(9, ownFIN(9), in(segment(9, 80, ackFlag, 1001, 5002, "")))},
+		{"two FINs", 10, accepted(10, ownFIN(10), in(segment(10, 80, finFlag|ackFlag, 1001, 5002, "")))},
+		{"the same ports again", 5 * day, accepted(11, slices.Concat([]step{ownFIN(11), in(segment(11, 80, finFlag|ackFlag, 1001, 5002, ""))}, accepted(11))...)},
+		{"SYN without an answer", 30, []step{out(segment(80, 12, synFlag, 1, 0, ""))}},
+		{"datagram without an answer", 30, []step{out(message(80, 13, ""))}},
+		{"datagram with an answer", 120, []step{out(message(80, 14, "")), in(message(14, 80, ""))}},
 	}
 	for _, tt := range cases {
 		one.run(tt.name, tt.steps)

@@ -290,6 +290,12 @@ func TestSetPolicies(t *testing.T) {
 			t.Errorf("rules for %s: %v (-want +got):\n%s", addr, err, diff)
 		}
 	}
+	fresh, err := Load(t.Context(), t.TempDir()) // as after the pins were deleted
+	must(t, err)
+	defer fresh.Close()
+	if must(t, fresh.SetPolicies(p, &p)); sizes(t, fresh)["identities"] != 1 {
+		t.Error("new maps do not get the policies that were written to the old ones")
+	}
 	if err := g.SetPolicies(Policies{Endpoints: map[int]EndpointPolicy{index: {}}}, &p); err != nil {
 		t.Fatal(err)
 	}

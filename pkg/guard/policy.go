@@ -116,6 +116,9 @@ func (g *Guard) SetPolicies(p Policies, last *Policies) error {
 	var oldRules map[bpfRuleKey]uint32
 	var oldIdentities map[bpfPrefixKey]bpfIdentity
 	var err1, err2 error
+	if written, _, _ := lookup[uint32](g.maps.Counters, bpfCounterHAS_RULES); written == 0 {
+		last = nil // these are other maps
+	}
 	if last != nil {
 		oldRules, oldIdentities = last.entries()
 	} else {
@@ -128,6 +131,7 @@ func (g *Guard) SetPolicies(p Policies, last *Policies) error {
 	newRules, newIdentities := p.entries()
 	rules, identities := compare(g.maps.Rules, oldRules, newRules), compare(g.maps.Identities, oldIdentities, newIdentities)
 	var w writer
+	w.put(g.maps.Counters, bpfCounterHAS_RULES, uint32(1))
 	if !rules.fits || !identities.fits {
 		// A map has no room for both the old and the new entries, so the old ones go first, and new flows fail until the new ones
 		// apply. Rules go before identities: without its identity, an address that an ipBlock excepts would match the enclosing block,

@@ -49,7 +49,7 @@ static __always_inline bool start_timer(const struct flow_key *key, struct flow 
 	return true;
 }
 
-__noinline int count_flow(__u32 index, enum flow_class class, int n)
+static __always_inline void count_flow(__u32 index, enum flow_class class, int n)
 {
 	const __u32 host = 0;
 	struct flow_count *own = bpf_map_lookup_elem(&flow_counts, &index), *all = bpf_map_lookup_elem(&flow_counts, &host);
@@ -57,7 +57,6 @@ __noinline int count_flow(__u32 index, enum flow_class class, int n)
 		__sync_fetch_and_add(&own->flows[class], n);
 	if (all)
 		__sync_fetch_and_add(&all->flows[0], n);
-	return 0;
 }
 
 static int expire(void *map, struct flow_key *key, struct flow *flow)
@@ -77,6 +76,8 @@ static int expire(void *map, struct flow_key *key, struct flow *flow)
 
 static __always_inline enum flow_class class_of(const struct flow_key *key, __u32 direction)
 {
+	if (direction == NODE)
+		return OF_NODE;
 	return direction == EGRESS ? OUTBOUND : key->protocol == IPPROTO_TCP ? INBOUND_TCP : INBOUND_OTHER;
 }
 
@@ -86,8 +87,8 @@ static __always_inline enum flow_class class_of(const struct flow_key *key, __u3
 __noinline bool has_room(const struct flow_key *key, __u32 direction)
 {
 	const __u32 host = 0;
-	if (!key || direction == NODE)
-		return direction == NODE;
+	if (!key)
+		return false;
 	__u32 index = key->index;
 	struct flow_count *own = bpf_map_lookup_elem(&flow_counts, &index), *all = bpf_map_lookup_elem(&flow_counts, &host);
 	return own && all && own->flows[class_of(key, direction)] < max_flows - all->flows[0];
@@ -141,7 +142,7 @@ __noinline int follow_tcp(struct __sk_buff *skb, struct flow_state *state, const
 			state->received = end;
 		if (state->in_flight && h.flags & TCP_ACK && (__s32)(acknowledgement - state->sent) >= 0)
 			state->in_flight = false;
-		if (h.flags & TCP_FIN)
+		if (h.flags & TCP_FIN && sequence - state->acknowledged < 1 << 24)
 			state->fin[INGRESS] = true;
 		return 0;
 	}

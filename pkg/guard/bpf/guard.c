@@ -93,30 +93,60 @@ __noinline __u32 find_address(struct __sk_buff *skb, __u32 parent, const struct 
 	return index && bpf_map_lookup_elem(&endpoints, index) ? *index : ALL;
 }
 
-// impersonated returns the container on the parent whose address a frame claims, although the frame is not from it; 0 if there is
-// none. sender is the container that the frame is known to be from, or 0. A container may have sent the packet to a router,
-// which returns it.
-__noinline __u32 impersonated(struct __sk_buff *skb, __u32 parent, const struct packet *packet, __u32 sender)
+// claimed returns the container on the parent whose address a frame claims; 0 if there is none.
+__noinline __u32 claimed(struct __sk_buff *skb, __u32 parent, const struct packet *packet)
 {
 	if (!packet || (!packet->transport && !is_arp(packet)))
 		return 0;
-	__u32 owner = owner_of(skb, parent, &packet->source);
-	struct address target;
-	if (is_icmpv6(packet, NEIGHBOUR_ADVERTISEMENT) && load_address(skb, packet->transport + NEIGHBOUR_TARGET, true, &target))
-		owner = owner_of(skb, parent, &target) ?: owner;
-	if (!owner || owner == sender)
-		return 0;
-	return packet->transport && !is_neighbour_discovery(packet) && is_peer(owner, ROUTED, &packet->destination) ? 0 : owner;
+	// A redirect names a next hop, with its MAC, and then a destination.
+	int targets = is_icmpv6(packet, NEIGHBOUR_ADVERTISEMENT) ? 1 : is_icmpv6(packet, REDIRECT) ? 2 : 0;
+	for (int i = 0; i < targets; i++) {
+		struct address target;
+		__u32 owner = load_address(skb, packet->transport + NEIGHBOUR_TARGET + i * sizeof target, true, &target) ? owner_of(skb, parent, &target) : 0;
+		if (owner)
+			return owner;
+	}
+	return owner_of(skb, parent, &packet->source);
 }
 
-// may_hear reports whether a container may receive a frame that claims the address of the container owner. The owner itself gets
-// ARP and neighbour discovery, by which it detects conflicts. In mode private, a router answers for other containers (RFC 3069).
+static __always_inline __u32 routed(const struct packet *packet)
+{
+	return ROUTED | packet->protocol << 8 | (__u32)packet->source_port << 16;
+}
+
+// note_routed records a packet that a container gives to a router, if the router may return it to another container. router is the
+// container that gets the packet; 0 for the network.
+__noinline int note_routed(struct __sk_buff *skb, const struct endpoint *endpoint, __u32 index, const struct packet *packet, __u32 router)
+{
+	const __u32 duration = 2;
+	const struct address any = {};
+	if (!endpoint || !packet || !packet->transport)
+		return 0;
+	__u32 target = find_address(skb, endpoint->parent, &packet->destination, false);
+	if (target && !(router && (target == router || target == ALL)))
+		note_peer(index, routed(packet), &packet->destination, duration);
+	if (place_of(endpoint, &packet->destination) == OFF_LINK)
+		note_peer(index, routed(packet), &any, duration);
+	return 0;
+}
+
+// may_hear reports whether a container may receive a frame that claims the address of the container owner, but is not from there.
+// A router may return a packet of the owner. The owner itself gets ARP and neighbour discovery, by which it detects conflicts. In
+// mode private, a router answers these for other containers (RFC 3069).
 __noinline bool may_hear(const struct endpoint *to, __u32 index, const struct packet *packet, __u32 owner)
 {
+	const struct address any = {};
 	struct endpoint *other = bpf_map_lookup_elem(&endpoints, &owner);
-	if (!to || !packet || !other || !(is_arp(packet) || is_neighbour_discovery(packet)))
+	if (!to || !packet || !other)
 		return false;
-	return index == owner || (to->flags | other->flags) & PRIVATE;
+	bool is_private = (to->flags | other->flags) & PRIVATE;
+	if (is_arp(packet) || is_neighbour_discovery(packet))
+		return index == owner || is_private;
+	if (is_peer(owner, routed(packet), &packet->destination))
+		return true;
+	// After a translation, the answer has to go through the router, too. The answer of a neighbour would not.
+	bool answers_directly = !is_private && place_of(to, &packet->source) == ON_LINK && place_of(to, &packet->destination) != OFF_LINK;
+	return !answers_directly && is_peer(owner, routed(packet), &any);
 }
 
 // may_receive reports whether a container may receive the frame, and counts a drop. direction is INGRESS or NODE.
@@ -162,7 +192,7 @@ __noinline __u32 resolution_target(struct __sk_buff *skb, __u32 parent, const st
 // broadcast says where a broadcast or multicast is from.
 struct broadcast {
 	__u32 sender; // a container, which gets no copy; or 0
-	__u32 owner;  // see impersonated
+	__u32 owner;  // a container whose address it claims, other than the sender; or 0
 	bool bridged; // it has not been at the switch, so only containers in mode bridge get it
 	bool asks;    // it asks for the address of the container that gets it
 	__u8 direction; // INGRESS or NODE
@@ -248,6 +278,14 @@ static __always_inline int send_to_host(struct __sk_buff *skb, __u32 parent, __u
 	return bpf_redirect(parent, BPF_F_INGRESS);
 }
 
+// impersonated returns the container whose address a frame of another container claims; 0 if there is none. A prefix in
+// allowedAddresses may contain the addresses of neighbours.
+static __always_inline __u32 impersonated(struct __sk_buff *skb, const struct endpoint *endpoint, __u32 index, const struct packet *packet)
+{
+	__u32 owner = endpoint->flags & (HAS_PREFIXES | HAS_MACS) ? claimed(skb, endpoint->parent, packet) : 0;
+	return owner == index ? 0 : owner;
+}
+
 static __always_inline int broadcast_from_container(struct __sk_buff *skb, const struct endpoint *endpoint, __u32 index, const struct packet *packet)
 {
 	__u32 parent = endpoint->parent;
@@ -259,7 +297,7 @@ static __always_inline int broadcast_from_container(struct __sk_buff *skb, const
 	bool for_host = is_for_host(endpoint, packet);
 	skb->mark = for_host ? TO_HOST : TO_SIBLINGS;
 	if (bridges(endpoint)) {
-		struct broadcast from = {.sender = index, .bridged = true, .direction = INGRESS};
+		struct broadcast from = {.sender = index, .owner = impersonated(skb, endpoint, index, packet), .bridged = true, .direction = INGRESS};
 		__u32 target = distribute(skb, parent, packet, &from);
 		struct endpoint *to = bpf_map_lookup_elem(&endpoints, &target);
 		if (to && bridges(to))
@@ -286,11 +324,15 @@ static __always_inline int unicast_from_container(struct __sk_buff *skb, const s
 	if (target == SIBLING && bridges(endpoint))
 		return send_to_host(skb, parent, TO_SIBLINGS);
 	struct endpoint *to = is_container(target) ? bpf_map_lookup_elem(&endpoints, &target) : 0;
-	if (to && bridges(endpoint) && bridges(to))
-		return may_receive(skb, to, target, packet, INGRESS) ? deliver(skb, to, target) : TC_ACT_SHOT;
-	if (packet->transport && find_address(skb, parent, &packet->destination, false))
-		note_peer(index, ROUTED, &packet->destination, 5);
-	return send_to_network(skb, endpoint, packet);
+	bool direct = to && bridges(endpoint) && bridges(to);
+	if (!direct || to->flags & HAS_PREFIXES)
+		note_routed(skb, endpoint, index, packet, direct ? target : 0);
+	if (!direct)
+		return send_to_network(skb, endpoint, packet);
+	__u32 owner = impersonated(skb, endpoint, index, packet);
+	if (owner && !may_hear(to, target, packet, owner))
+		return drop(target, SPOOFED_ADDRESS);
+	return may_receive(skb, to, target, packet, INGRESS) ? deliver(skb, to, target) : TC_ACT_SHOT;
 }
 
 // from_container runs at the host end for each frame that the container sends.
@@ -355,7 +397,7 @@ __noinline __u32 sender_of(__u32 parent, const struct packet *packet)
 		return port;
 	if (port != SIBLING && (!endpoint || equal_macs(&packet->ethernet.source, endpoint->mac)))
 		return ALL;
-	if (is_broadcast(packet)) // a learned MAC has moved to another machine
+	if (endpoint || is_broadcast(packet)) // a learned MAC has moved to another machine
 		learn_mac(parent, &packet->ethernet.source, NETWORK);
 	return 0;
 }
@@ -384,10 +426,14 @@ SEC("tc") int from_network(struct __sk_buff *skb)
 		return is_container(target) ? drop(target, reason) : TC_ACT_UNSPEC;
 	if (is_vrrp(&packet))
 		note_advertisement(skb, parent, &packet);
+	else if (is_arp(&packet) || is_icmpv6(&packet, NEIGHBOUR_ADVERTISEMENT))
+		note_claim(skb, parent, &packet);
 	bool shared = target == SHARED_MAC;
 	if (shared && !(target = container_behind_host(skb, parent, &packet)))
 		return TC_ACT_UNSPEC;
-	__u32 owner = impersonated(skb, parent, &packet, sender);
+	__u32 owner = claimed(skb, parent, &packet);
+	if (owner == sender)
+		owner = 0;
 	if (target == ALL) {
 		struct broadcast from = {.sender = sender, .owner = owner, .direction = INGRESS};
 		distribute(skb, parent, &packet, &from);
@@ -405,15 +451,26 @@ SEC("tc") int from_network(struct __sk_buff *skb)
 	return deliver(skb, to, target);
 }
 
+// is_from reports whether what the host forwards to a container is from the container owner. A container without guard can set a
+// tc_index, too, so the way by which the packet came has to fit. New fragments of IPv6 have no ingress_ifindex.
+static __always_inline bool is_from(struct __sk_buff *skb, __u32 owner, __u32 parent, enum origin origin)
+{
+	__u32 came_by = skb->ingress_ifindex;
+	bool tagged = skb->tc_index == tag_of(owner);
+	if (parent)
+		return tagged && origin & HOST_ROUTE && (came_by == parent || !came_by);
+	return came_by == owner || (tagged && (origin & HOST_ROUTE || !came_by));
+}
+
 // may_receive_from_host is may_receive for what the host sends or forwards. direction is NODE for what a process of the host sends.
 __noinline bool may_receive_from_host(struct __sk_buff *skb, const struct endpoint *to, __u32 index, const struct packet *packet, __u32 direction)
 {
 	if (!to || !packet)
 		return false;
-	__u32 owner = direction == NODE ? 0 : impersonated(skb, to->parent, packet, 0);
+	__u32 owner = direction == NODE ? 0 : claimed(skb, to->parent, packet);
 	struct endpoint *from = owner ? bpf_map_lookup_elem(&endpoints, &owner) : 0;
 	enum reason reason = PASS;
-	if (from && skb->tc_index != tag_of(owner) && skb->ingress_ifindex != owner)
+	if (from && !is_from(skb, owner, to->parent, origin_of(skb)))
 		reason = may_hear(to, index, packet, owner) ? PASS : SPOOFED_ADDRESS;
 	else if (from && (to->flags | from->flags) & PRIVATE) // these cannot use the host as a router between them, either
 		reason = PRIVATE_MODE;
@@ -443,10 +500,9 @@ SEC("tc") int from_host(struct __sk_buff *skb)
 	if (source == NETWORK && packet.ethernet.source.bytes[0] & 2)
 		learn_mac(parent, &packet.ethernet.source, SIBLING);
 	enum origin origin = origin_of(skb);
-	bool from_sibling = (source != HOST && source != SHARED_MAC) || origin == CONTAINER_SOCKET; // an ipvlan has the host's MAC
-	__u32 direction = origin == HOST_SOCKET && !skb->ingress_ifindex ? NODE : INGRESS;
-	if (from_sibling)
-		skb->tc_index = 0; // it may forward what a container has sent
+	// The MAC of the host is also that of an ipvlan. What the host sends without a route, such as ARP, has come by no interface.
+	bool from_sibling = (source != HOST && source != SHARED_MAC) || origin & FOREIGN || (!(origin & HOST_ROUTE) && skb->ingress_ifindex);
+	__u32 direction = origin == (HOST_SOCKET | HOST_ROUTE) && !skb->ingress_ifindex ? NODE : INGRESS;
 	enum reason reason = parse(skb, &packet);
 	if (target != ALL) {
 		struct endpoint *to = bpf_map_lookup_elem(&endpoints, &target);
@@ -460,7 +516,7 @@ SEC("tc") int from_host(struct __sk_buff *skb)
 		return TC_ACT_UNSPEC;
 	if (is_vrrp(&packet))
 		note_advertisement(skb, parent, &packet);
-	struct broadcast from = {.owner = impersonated(skb, parent, &packet, 0), .bridged = from_sibling, .direction = direction};
+	struct broadcast from = {.owner = claimed(skb, parent, &packet), .bridged = from_sibling, .direction = direction};
 	target = distribute(skb, parent, &packet, &from);
 	// The network gets a probe for conflicts, whose sender has no address, but no other request that a container has got: a router
 	// with proxy ARP would answer for the container.
@@ -480,7 +536,7 @@ SEC("tc") int to_container(struct __sk_buff *skb)
 	if (reason != PASS)
 		return drop(index, reason);
 	// A container that reaches itself through a Service gets its own packets back, from the node's address.
-	bool from_node = skb->ingress_ifindex ? skb->ingress_ifindex == index : origin_of(skb) == HOST_SOCKET;
+	bool from_node = skb->ingress_ifindex ? skb->ingress_ifindex == index : origin_of(skb) & HOST_SOCKET;
 	return may_receive_from_host(skb, endpoint, index, &packet, from_node ? NODE : INGRESS) ? TC_ACT_UNSPEC : TC_ACT_SHOT;
 }
 
@@ -495,6 +551,7 @@ SEC("tc") int restore_flow(struct __sk_buff *skb)
 // These put types that no map has into the BTF, for bpf2go.
 const struct saved_flow *const saved_flow_type;
 const enum direction *const direction_type;
+const enum counter *const counter_type;
 
 // The helpers that read kernel structs need a licence that is compatible with the GPL.
 char _license[] SEC("license") = "Dual BSD/GPL";

@@ -28,8 +28,12 @@ enum inet_flag { INET_FLAGS_TRANSPARENT = 15 };
 struct net_device {
 	possible_net_t nd_net;
 } KERNEL;
+struct dst_entry {
+	struct net_device *dev;
+} KERNEL;
 struct sk_buff {
 	struct net_device *dev;
+	unsigned long _skb_refdst;
 	struct sock *sk;
 	__u8 ip_summed : 2;
 	__u16 csum_start, csum_offset, mac_header;
@@ -66,33 +70,48 @@ __noinline bool offloads_checksum(struct __sk_buff *skb, struct checksum *checks
 	return checksum && WITH_SKB(skb, read_checksum, checksum);
 }
 
-// Whose socket a frame is from. The kernel removes the socket from a packet that it routes.
+// Flags that show where a frame is from. A container without guard can forge its MAC and its ingress_ifindex, and can wrap a packet
+// of the host with its socket. It cannot give a frame a route of the host: the kernel removes that between namespaces.
 enum origin {
-	NO_SOCKET,
-	HOST_SOCKET,      // of IP, in the network namespace of the host, and not that of a transparent proxy
-	CONTAINER_SOCKET, // of another network namespace
+	HOST_SOCKET = 1 << 0, // of IP, and not that of a transparent proxy. A forwarded packet has no socket
+	HOST_ROUTE = 1 << 1,
+	FOREIGN = 1 << 2, // a socket or a route of another network namespace
 };
 
-static __always_inline enum origin read_origin(bool direct, struct sk_buff *skb)
+#define CAST(direct, type, pointer) ((type *)(direct ? bpf_rdonly_cast((void *)(pointer), bpf_core_type_id_kernel(type)) : (void *)(pointer)))
+
+// sends_as_itself reports whether a socket is one of IP, and not that of a transparent proxy.
+static __always_inline bool sends_as_itself(bool direct, struct sock *sk)
 {
 	const int ipv4 = 2, ipv6 = 10; // AF_INET, AF_INET6
-	struct sock *sk = READ(direct, skb, sk);
-	if (!sk)
-		return NO_SOCKET;
-	struct net_device *dev = READ(direct, skb, dev);
-	if (READ(direct, sk, __sk_common.skc_net.net) != READ(direct, dev, nd_net.net))
-		return CONTAINER_SOCKET;
 	int family = READ(direct, sk, __sk_common.skc_family), state = READ(direct, sk, __sk_common.skc_state);
 	// Sockets in these states have no inet_sock. They only answer.
 	if ((family != ipv4 && family != ipv6) || state == BPF_TCP_TIME_WAIT || state == BPF_TCP_NEW_SYN_RECV)
-		return NO_SOCKET;
-	struct inet_sock *inet = direct ? bpf_rdonly_cast(sk, bpf_core_type_id_kernel(struct inet_sock)) : sk;
-	bool transparent;
+		return false;
+	struct inet_sock *inet = CAST(direct, struct inet_sock, sk);
 	if (bpf_core_field_exists(inet->inet_flags))
-		transparent = READ(direct, inet, inet_flags) >> INET_FLAGS_TRANSPARENT & 1;
-	else
-		transparent = READ_BITS(direct, (struct inet_sock___before_6_6 *)inet, transparent);
-	return transparent ? NO_SOCKET : HOST_SOCKET;
+		return !(READ(direct, inet, inet_flags) >> INET_FLAGS_TRANSPARENT & 1);
+	return !READ_BITS(direct, (struct inet_sock___before_6_6 *)inet, transparent);
+}
+
+static __always_inline enum origin read_origin(bool direct, struct sk_buff *skb)
+{
+	struct net_device *dev = READ(direct, skb, dev);
+	struct net *host = READ(direct, dev, nd_net.net);
+	struct sock *sk = READ(direct, skb, sk);
+	unsigned long dst = READ(direct, skb, _skb_refdst) & ~1UL; // SKB_DST_PTRMASK
+	enum origin origin = 0;
+	if (dst) {
+		dev = READ(direct, CAST(direct, struct dst_entry, dst), dev);
+		if (!dev || READ(direct, dev, nd_net.net) != host)
+			return FOREIGN;
+		origin = HOST_ROUTE;
+	}
+	if (!sk)
+		return origin;
+	if (READ(direct, sk, __sk_common.skc_net.net) != host)
+		return origin | FOREIGN;
+	return sends_as_itself(direct, sk) ? origin | HOST_SOCKET : origin;
 }
 
 __noinline enum origin origin_of(struct __sk_buff *skb)

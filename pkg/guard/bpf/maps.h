@@ -197,8 +197,12 @@ struct rule_key {
 };
 MAP(rules, BPF_MAP_TYPE_LPM_TRIE, struct rule_key, __u32, 2 * 65536, BPF_F_NO_PREALLOC);
 
-// Go increments the revision after each change of policies or containers. Flows are then checked again.
-MAP(revision, BPF_MAP_TYPE_ARRAY, __u32, __u32, 1, 0);
+enum counter {
+	REVISION, // Go increments it after each change of policies or containers. Flows are then checked again
+	HAS_RULES, // 1 if an agent has written to these maps; only Go reads it
+	COUNTERS,
+};
+MAP(counters, BPF_MAP_TYPE_ARRAY, __u32, __u32, COUNTERS, 0);
 
 // Flows
 
@@ -210,7 +214,7 @@ struct flow_key {
 	__u32 protocol;
 };
 
-enum flow_class { OUTBOUND, INBOUND_TCP, INBOUND_OTHER, FLOW_CLASSES };
+enum flow_class { OUTBOUND, INBOUND_TCP, INBOUND_OTHER, OF_NODE, FLOW_CLASSES };
 
 // Two CPUs may handle the two directions of a flow at once, so no field has several flags.
 struct flow_state {
@@ -252,17 +256,20 @@ MAP(handshakes, BPF_MAP_TYPE_LRU_HASH, struct flow_key, struct handshake, 65536,
 enum relation {
 	FRAGMENTS, // they may exchange fragments
 	SOLICITED, // the address has sent a neighbour solicitation
-	ROUTED,    // the address is that of a container on the same parent, to which the container sends through the network
+	// The container has given a router a packet, which may come back to another container: one for that address, or one for
+	// any address outside its subnets, which the router may translate. The second has the address ::. The upper 24 bits of the
+	// relation have the protocol and the source port.
+	ROUTED,
 };
 struct peer_key {
 	__u32 index;
-	enum relation relation;
+	__u32 relation;
 	struct address address;
 };
 MAP(peers, BPF_MAP_TYPE_LRU_HASH, struct peer_key, __u32, 32768, 0);
 
 // note_peer records a relation for at least some seconds.
-__noinline int note_peer(__u32 index, enum relation relation, const struct address *address, __u32 duration)
+__noinline int note_peer(__u32 index, __u32 relation, const struct address *address, __u32 duration)
 {
 	if (!address)
 		return 0;
@@ -275,7 +282,7 @@ __noinline int note_peer(__u32 index, enum relation relation, const struct addre
 	return 0;
 }
 
-__noinline bool is_peer(__u32 index, enum relation relation, const struct address *address)
+__noinline bool is_peer(__u32 index, __u32 relation, const struct address *address)
 {
 	if (!address)
 		return false;

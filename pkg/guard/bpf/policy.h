@@ -9,8 +9,8 @@
 
 static __always_inline __u32 current_revision(void)
 {
-	const __u32 first = 0;
-	__u32 *value = bpf_map_lookup_elem(&revision, &first);
+	const __u32 key = REVISION;
+	__u32 *value = bpf_map_lookup_elem(&counters, &key);
 	return value ? *value : 0;
 }
 

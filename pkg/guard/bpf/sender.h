@@ -43,6 +43,7 @@ static __always_inline bool may_send_as(const struct endpoint *endpoint, __u32 i
 // whose address it may use. The advertisements on the network show which address a VRID stands for.
 
 #define ADVERTISED_FOR 300 // seconds; the longest interval between advertisements is 255
+#define CLAIMED_FOR 86400  // seconds; a gateway without VRRP speaks only when it is asked
 #define LISTEN_FOR 3       // seconds on a new parent, until its virtual routers are known; the usual interval is 1
 
 static __always_inline bool is_virtual_mac(const struct mac *mac)
@@ -78,6 +79,25 @@ __noinline int note_advertisement(struct __sk_buff *skb, __u32 parent, const str
 	struct virtual_router router = {};
 	// RFC 9568, section 7.1: with another hop limit, it is not from this link.
 	if (packet && packet->hop_limit == 255 && read_advertisement(skb, packet, &key, &router))
+		bpf_map_update_elem(&virtual_routers, &key, &router, BPF_ANY);
+	return 0;
+}
+
+// note_claim records an ARP packet or neighbour advertisement of the network with a virtual MAC. Anycast gateways have these MACs
+// without VRRP.
+__noinline int note_claim(struct __sk_buff *skb, __u32 parent, const struct packet *packet)
+{
+	if (!packet)
+		return 0;
+	struct mac_key key;
+	struct virtual_router router = {packet->source, seconds() + CLAIMED_FOR};
+	set_mac_key(&key, parent, &packet->ethernet.source);
+	bool claims = is_arp(packet) ? load(skb, ETH_HLEN + offsetof(struct arp, sender_mac), key.mac, ETH_ALEN) :
+				       load_address(skb, packet->transport + NEIGHBOUR_TARGET, true, &router.address);
+	if (!claims || !is_virtual_mac((struct mac *)key.mac) || is_unspecified(&router.address))
+		return 0;
+	struct virtual_router *known = bpf_map_lookup_elem(&virtual_routers, &key);
+	if (!known || seconds() > known->until) // else an advertisement has said more
 		bpf_map_update_elem(&virtual_routers, &key, &router, BPF_ANY);
 	return 0;
 }
