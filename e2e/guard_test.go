@@ -502,8 +502,7 @@ func onlyEgress(t *testing.T, h *lab.Host, all ...*attachment) {
 func setRules(t *testing.T, h *lab.Host, rules map[guard.Rule]struct{}, all ...*attachment) {
 	t.Helper()
 	containers := make(map[int]*attachment)
-	p := guard.Policies{Rules: rules, Endpoints: make(map[int]guard.EndpointPolicy),
-		OpenNetns: func(index int) (*namespace.NS, error) { return namespace.Open(containers[index].Path) }}
+	p := guard.Policies{Rules: rules, Endpoints: make(map[int]guard.EndpointPolicy), Seed: true}
 	wantOK(t, "policies", h.Do(func() error {
 		for _, a := range all {
 			var conf struct{ Name string }
@@ -522,7 +521,11 @@ func setRules(t *testing.T, h *lab.Host, rules map[guard.Rule]struct{}, all ...*
 			return err
 		}
 		defer g.Close()
-		return g.SetPolicies(p, nil)
+		if err := g.SetPolicies(p, nil); err != nil {
+			return err
+		}
+		_, err = g.Seed(func(index int) (*namespace.NS, error) { return namespace.Open(containers[index].Path) }, time.Hour)
+		return err
 	}))
 }
 

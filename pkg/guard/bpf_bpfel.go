@@ -91,8 +91,9 @@ const (
 	bpfFlagDHCP_CLIENT    bpfFlag = 2048
 	bpfFlagHOST_ACCESS    bpfFlag = 4096
 	bpfFlagHAS_QDISC      bpfFlag = 8192
-	bpfFlagADDS_MAC       bpfFlag = 16384
-	bpfFlagNO_CARRIER     bpfFlag = 32768
+	bpfFlagSEEDING        bpfFlag = 16384
+	bpfFlagADDS_MAC       bpfFlag = 32768
+	bpfFlagNO_CARRIER     bpfFlag = 65536
 	bpfFlagPOLICIES       bpfFlag = 3
 )
 
@@ -104,6 +105,7 @@ type bpfFlow struct {
 	}
 	State bpfFlowState
 	Class bpfFlowClass
+	_     [4]byte
 }
 
 type bpfFlowClass uint32
@@ -133,6 +135,7 @@ type bpfFlowKey struct {
 
 type bpfFlowState struct {
 	_            structs.HostLayout
+	Began        uint32
 	Seen         uint32
 	Revision     uint32
 	Sent         uint32
@@ -142,8 +145,9 @@ type bpfFlowState struct {
 	Answered     bool
 	InFlight     bool
 	Reset        bool
+	MaybeReset   bool
 	Fin          [2]bool
-	_            [2]byte
+	_            [1]byte
 }
 
 type bpfHandshake struct {

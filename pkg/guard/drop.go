@@ -1,8 +1,10 @@
 package guard
 
 import (
+	"errors"
 	"fmt"
 	"os"
+	"slices"
 	"strconv"
 	"strings"
 )
@@ -71,30 +73,31 @@ const backlogSysctl = "net.core.netdev_max_backlog"
 func (g *Guard) Problems() (problems []string, err error) {
 	// Only the first network namespace has the file.
 	text, _ := os.ReadFile("/proc/sys/" + strings.ReplaceAll(backlogSysctl, ".", "/"))
-	backlog, err := strconv.Atoi(strings.TrimSpace(string(text)))
-	if err != nil {
-		backlog = 1000 // the default
-	}
+	backlog, _ := strconv.Atoi(strings.TrimSpace(string(text)))
 	return g.problems(backlog)
 }
 
+// problems takes the value of backlogSysctl; 0 if it is not known.
 func (g *Guard) problems(backlog int) (problems []string, err error) {
-	endpoints, err := entries[uint32, bpfEndpoint](g.maps.Endpoints)
+	endpoints, err1 := entries[uint32, bpfEndpoint](g.maps.Endpoints)
+	drops, err2 := g.Drops()
+	if err := errors.Join(err1, err2); err != nil {
+		return nil, err
+	}
 	members, most := make(map[uint32]int), 0
 	for _, e := range endpoints {
 		if members[e.Parent]++; e.Parent != 0 {
 			most = max(most, members[e.Parent])
 		}
 	}
-	if most >= backlog { // the host gets a copy, too
-		problems = append(problems, fmt.Sprintf("%d containers are on one parent, but the kernel queues only %d copies of a broadcast; run: sysctl -w %s=%d",
-			most, backlog, backlogSysctl, 4*len(bpfParent{}.Members)))
-	}
-	if err != nil {
-		return problems, err
+	const burst = 64 // frames that a NIC passes on at once; the kernel queues all their copies
+	overflowed := slices.ContainsFunc(drops, func(d Drop) bool { return d.Reason == reasons[bpfReasonBACKLOG] })
+	if overflowed && backlog < burst*most || backlog != 0 && backlog <= most {
+		problems = append(problems, fmt.Sprintf("the kernel queues too few copies of broadcasts and multicasts for the %d containers of a parent; run: sysctl -w %s=%d",
+			most, backlogSysctl, burst*most))
 	}
 	count, limit, err := g.Flows()
-	if count >= limit/2 {
+	if count >= (limit-limit/16)/2 { // see has_room in flow.h
 		problems = append(problems, fmt.Sprintf("the flow table has %d of %d entries, so new flows of the container with the most may be dropped; see: underlayctl guard show CONTAINER", count, limit))
 	}
 	return problems, err

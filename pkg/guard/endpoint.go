@@ -142,7 +142,7 @@ func (g *Guard) writeEntries(w *writer, e Endpoint) bpfEndpoint {
 	}
 	w.do(func() error {
 		old, exists, err := lookup[bpfEndpoint](g.maps.Endpoints, index)
-		const ofAgent = bpfFlagPOLICIES | bpfFlagAWAITS_POLICY | bpfFlagNO_CARRIER
+		const ofAgent = bpfFlagPOLICIES | bpfFlagAWAITS_POLICY | bpfFlagSEEDING | bpfFlagNO_CARRIER
 		entry.Network, entry.Policy, entry.Flags = old.Network, old.Policy, entry.Flags|old.Flags&ofAgent
 		if !exists && e.AwaitPolicy {
 			entry.Flags |= bpfFlagPOLICIES | bpfFlagAWAITS_POLICY

@@ -3,10 +3,12 @@ package guard
 import (
 	"errors"
 	"fmt"
+	"maps"
 	"math/bits"
 	"net"
 	"net/netip"
 	"slices"
+	"time"
 	"unsafe"
 
 	"github.com/cilium/ebpf"
@@ -120,9 +122,37 @@ func connections() (inbound map[socket]bool, err error) {
 	return inbound, err
 }
 
-// seedFlows adds the connections of a container that gets its first policy. The policy decides on each at its next packet. host are the
-// connections of the host. seeded are those that an earlier call has added; seedFlows adds to them.
-func (g *Guard) seedFlows(index uint32, e bpfEndpoint, ns *netns.NS, host, seeded map[socket]bool) error {
+// Seed lets the first policies of running containers apply; see Policies.Seed. It adds the connections of each as flows, on which the policy
+// decides at their next packet. open opens the network namespace of an endpoint; if it fails, the policy applies all the same.
+//
+// To list the sockets of a namespace, the kernel reads those of the whole machine. So Seed begins with no further container after limit,
+// and reports whether it is done.
+func (g *Guard) Seed(open func(index int) (*netns.NS, error), limit time.Duration) (done bool, err error) {
+	all, err := entries[uint32, bpfEndpoint](g.maps.Endpoints)
+	maps.DeleteFunc(all, func(_ uint32, e bpfEndpoint) bool { return e.Flags&bpfFlagSEEDING == 0 })
+	if err != nil || len(all) == 0 {
+		return true, err
+	}
+	host, err := connections()
+	errs, began := []error{err}, time.Now()
+	for index, e := range all {
+		if ns, err := open(int(index)); err == nil {
+			errs = append(errs, g.seedFlows(index, e, ns, host))
+			ns.Close()
+		} else if !errors.Is(err, netns.ErrGone) {
+			errs = append(errs, err)
+		}
+		e.Flags &^= bpfFlagSEEDING
+		errs = append(errs, put(g.maps.Endpoints, index, &e, ebpf.UpdateExist), g.recheckFlows())
+		if delete(all, index); time.Since(began) > limit {
+			break
+		}
+	}
+	return len(all) == 0, errors.Join(errs...)
+}
+
+// seedFlows adds the connections of a container. host are those of the host.
+func (g *Guard) seedFlows(index uint32, e bpfEndpoint, ns *netns.NS, host map[socket]bool) error {
 	var found map[socket]bool
 	listErr := ns.Do(func() (err error) {
 		found, err = connections()
@@ -131,10 +161,9 @@ func (g *Guard) seedFlows(index uint32, e bpfEndpoint, ns *netns.NS, host, seede
 	revision, _, err := lookup[uint32](g.maps.Counters, bpfCounterREVISION)
 	w := writer{err}
 	for s, inbound := range found {
-		if seeded[s] || e.Flags&bpfFlagHAS_PREFIXES == 0 && !slices.Contains(e.addresses(), s.local.Addr()) {
+		if e.Flags&bpfFlagHAS_PREFIXES == 0 && !slices.Contains(e.addresses(), s.local.Addr()) {
 			continue
 		}
-		seeded[s] = true
 		direction := bpfDirectionEGRESS
 		if _, withHost := host[socket{s.protocol, s.remote, s.local}]; inbound && withHost {
 			direction = bpfDirectionNODE
@@ -145,7 +174,7 @@ func (g *Guard) seedFlows(index uint32, e bpfEndpoint, ns *netns.NS, host, seede
 			return g.restoreFlow(bpfSavedFlow{
 				Key: bpfFlowKey{Index: index, Protocol: s.protocol, Local: toAddress(s.local.Addr()), LocalPort: swap(s.local.Port()),
 					Remote: toAddress(s.remote.Addr()), RemotePort: swap(s.remote.Port())},
-				State: bpfFlowState{Seen: monotonic(), Revision: revision - 1, Direction: uint8(direction), Answered: true},
+				State: bpfFlowState{Seen: monotonic(), Revision: revision, Direction: uint8(direction), Answered: true},
 			})
 		})
 	}

@@ -2,6 +2,7 @@ package guard
 
 import (
 	"encoding/binary"
+	"errors"
 	"net/netip"
 	"os"
 	"slices"
@@ -12,6 +13,7 @@ import (
 	"github.com/cilium/ebpf"
 	"golang.org/x/sys/unix"
 
+	"github.com/underlay-cni/underlay/pkg/netns"
 	"github.com/underlay-cni/underlay/pkg/rtnl"
 )
 
@@ -299,7 +301,16 @@ func TestTimeouts(t *testing.T) {
 		{"the same ports again", 5 * day, accepted(11, slices.Concat([]step{ownFIN(11), in(segment(11, 80, finFlag|ackFlag, 1001, 5002, ""))}, accepted(11))...)},
 		{"SYN without an answer", 30, []step{out(segment(80, 12, synFlag, 1, 0, ""))}},
 		{"datagram without an answer", 30, []step{out(message(80, 13, ""))}},
-		{"datagram with an answer", 120, []step{out(message(80, 14, "")), in(message(14, 80, ""))}},
+		{"datagram with an answer", 30, []step{out(message(80, 14, "")), in(message(14, 80, ""))}},
+		{"datagrams of an older flow", 120, []step{out(message(80, 15, ""))}},
+		{"RST on an older connection", 3600, []step{in(segment(16, 80, rstFlag, 900_000, 0, ""))}},
+	}
+	for port, protocol := range map[uint16]uint32{15: unix.IPPROTO_UDP, 16: unix.IPPROTO_TCP} { // as Seed adds them
+		must(t, g.restoreFlow(bpfSavedFlow{
+			Key: bpfFlowKey{Index: uint32(one.Index), Protocol: protocol, Local: toAddress(one.Addresses[0].Addr()), LocalPort: swap(80),
+				Remote: toAddress(netip.MustParseAddr("192.0.2.50")), RemotePort: swap(port)},
+			State: bpfFlowState{Seen: monotonic(), Answered: true},
+		}))
 	}
 	for _, tt := range cases {
 		one.run(tt.name, tt.steps)
@@ -313,7 +324,8 @@ func TestTimeouts(t *testing.T) {
 	for key, flow := range flows {
 		for port, left := range map[uint16]uint32{early: 1, late: 120} {
 			key.Index, key.LocalPort = uint32(two.Index), port
-			flow.State.Seen = monotonic() - cases[swap(key.RemotePort)].seconds + left
+			earlier := flow.State.Seen - (monotonic() - cases[swap(key.RemotePort)].seconds + left)
+			flow.State.Began, flow.State.Seen = flow.State.Began-earlier, flow.State.Seen-earlier
 			must(t, g.restoreFlow(bpfSavedFlow{Key: key, State: flow.State}))
 		}
 	}
@@ -335,7 +347,7 @@ func TestTimeouts(t *testing.T) {
 
 // TestFullTable: the container with the most flows gets no more. Its old ones stay, as do its other direction and its neighbour.
 func TestFullTable(t *testing.T) {
-	const size = 4096
+	const size, half = 4096, (4096 - 4096/16) / 2
 	defer func(f func() uint32) { flowTableSize = f }(flowTableSize)
 	flowTableSize = func() uint32 { return size }
 	g, _, all := newStations(t)
@@ -348,19 +360,64 @@ func TestFullTable(t *testing.T) {
 			opened++
 		}
 	}
-	if full := greedy.dropped(bpfReasonFLOW_TABLE_FULL); opened != size/2 || full != 2*size-size/2 {
+	if full := greedy.dropped(bpfReasonFLOW_TABLE_FULL); opened != half || full != 2*size-half {
 		t.Errorf("%d flows were opened and %d dropped for a full table of %d", opened, full, size)
 	}
 	isolate(all, anyEgress, Rule{Protocol: unix.IPPROTO_TCP, Port: 80, PortBits: 16})
 	greedy.run("old flows", []step{in(segment(443, 1000, ackFlag, 2, 2, "data")), out(segment(80, 1, ackFlag, 5001, 1001, "data"))})
 	greedy.run("inbound", accepted(2))
 	modest.run("neighbour", append(accepted(1), out(segment(1000, 443, synFlag, 1, 0, "")), in(segment(443, 1000, synFlag|ackFlag, 1, 2, ""))))
-	if count, limit, err := g.Flows(); count != size/2+4 || limit != size || err != nil {
+	if count, limit, err := g.Flows(); count != half+4 || limit != size || err != nil {
 		t.Errorf("%d flows of %d, %v", count, limit, err)
 	}
 	problems, err := g.problems(1000)
-	if len(problems) != 1 || !strings.Contains(problems[0], "the flow table has 2052 of 4096 entries") || err != nil {
+	if len(problems) != 1 || !strings.Contains(problems[0], "the flow table has 1924 of 4096 entries") || err != nil {
 		t.Errorf("problems %q, %v", problems, err)
+	}
+}
+
+// TestLastEntries: many greedy containers, one after the other, leave a new one its first flows.
+func TestLastEntries(t *testing.T) {
+	const size = 4096
+	defer func(f func() uint32) { flowTableSize = f }(flowTableSize)
+	flowTableSize = func() uint32 { return size }
+	g, _, all := newStations(t)
+	isolate(all, anyEgress)
+	// The count of the first station begins again, as that of another container.
+	for round := range 7 {
+		must(t, g.maps.FlowCounts.Put(uint32(all[0].Index), &bpfFlowCount{}))
+		for port := uint16(2000); all[0].sends(message(port, uint16(round+1000), "")); port++ {
+		}
+	}
+	opened := 0
+	for all[1].sends(message(uint16(opened+1000), 9, "")) {
+		opened++
+	}
+	if opened != 64 {
+		t.Errorf("a new container gets %d flows", opened)
+	}
+}
+
+// TestSeed: a first policy applies when the connections of its container are read, also if that fails, and each call does at least one.
+func TestSeed(t *testing.T) {
+	g, _, all := newStations(t)
+	must(t, g.SetPolicies(Policies{Seed: true, Endpoints: map[int]EndpointPolicy{all[0].Index: {Egress: true}, all[1].Index: {Egress: true}}}, nil))
+	for want := 2; ; want-- {
+		open := 0
+		for _, s := range all {
+			if s.sends(message(7, 9, "")) {
+				open++
+			}
+		}
+		if open != want {
+			t.Fatalf("%d containers can send, want %d", open, want)
+		}
+		if want == 0 {
+			break
+		}
+		if done, err := g.Seed(func(int) (*netns.NS, error) { return nil, os.ErrPermission }, 0); done != (want == 1) || !errors.Is(err, os.ErrPermission) {
+			t.Errorf("with %d left: done is %t, %v", want, done, err)
+		}
 	}
 }
 

@@ -101,10 +101,17 @@ func TestSegmentationRate(t *testing.T) {
 // TestBacklog: the host says when a broadcast has more copies than the kernel queues.
 func TestBacklog(t *testing.T) {
 	g, _, _ := newStations(t)
-	for backlog, want := range map[int]int{2: 1, 3: 0} {
-		problems, err := g.problems(backlog)
-		if len(problems) != want || err != nil || want > 0 && !strings.Contains(problems[0], "sysctl -w net.core.netdev_max_backlog=") {
-			t.Errorf("with a backlog of %d: %q, %v", backlog, problems, err)
+	for _, tt := range []struct {
+		backlog    int
+		overflowed bool
+		want       int
+	}{{2, false, 1}, {3, false, 0}, {0, false, 0}, {3, true, 1}, {0, true, 1}, {128, true, 0}} {
+		if tt.overflowed {
+			must(t, g.maps.Drops.Put(&bpfDropKey{Index: 1, Reason: bpfReasonBACKLOG}, uint64(1)))
+		}
+		problems, err := g.problems(tt.backlog)
+		if len(problems) != tt.want || err != nil || tt.want > 0 && !strings.Contains(problems[0], "sysctl -w net.core.netdev_max_backlog=128") {
+			t.Errorf("%+v: %q, %v", tt, problems, err)
 		}
 	}
 }

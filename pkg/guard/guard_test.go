@@ -463,13 +463,14 @@ func compile(t *testing.T, changes ...[2]string) []byte {
 func TestUpgrade(t *testing.T) {
 	versions := [][]byte{
 		compile(t, [2]string{"#define MAX_RECORDS 256", "#define MAX_RECORDS 200"}), // the same maps
+		compile(t, [2]string{"struct endpoint, MAX_ENDPOINTS, 0)", "struct endpoint, 5000, 0)"}),
 		compile(t, [2]string{"struct endpoint, MAX_ENDPOINTS, 0)", "struct endpoint, 5000, 0)"},
 			[2]string{"enum flow_class class;", "enum flow_class class; __u64 added;"},
 			[2]string{"__be16 local_port, remote_port;", "__be16 remote_port, local_port;"},
 			[2]string{"__u32 scope;     //", "__u32 added, scope; //"}, [2]string{"{FULL_ADDRESS, ", "{FULL_ADDRESS + 32, 0, "}),
 		_BpfBytes,
 	}
-	defer func() { _BpfBytes = versions[2] }()
+	defer func() { _BpfBytes = versions[3] }()
 	host, _, h, link := newHost(t)
 	runDir := t.TempDir()
 	g, err := Load(t.Context(), runDir)
@@ -546,6 +547,7 @@ func TestUpgrade(t *testing.T) {
 	}
 	defer server.Close()
 	for i, version := range versions {
+		table := idOf(g.maps.Flows)
 		g.Close()
 		_BpfBytes = version
 		if _, err := Open(t.Context(), runDir); !errors.Is(err, ErrOtherVersion) {
@@ -553,6 +555,10 @@ func TestUpgrade(t *testing.T) {
 		}
 		if g, err = Load(t.Context(), runDir); err != nil {
 			t.Fatal(err)
+		}
+		// Timers read the endpoints of the version that started them, so a table stays only with those.
+		if kept := idOf(g.maps.Flows) == table; kept != (i == 0) {
+			t.Errorf("version %d: the flow table is kept: %t", i, kept)
 		}
 		for _, c := range [][2]net.Conn{{server, client}, {client, server}} {
 			_, err1 := c[0].Write([]byte("x"))

@@ -57,7 +57,7 @@ func (g *Guard) load(pins string) error {
 	if err := g.attachAll(h, endpoints); err != nil {
 		return err
 	}
-	if _, err := g.copyFlows(oldFlows, copied); err != nil { // the old programs went on meanwhile
+	if _, err := g.copyFlows(oldFlows, copied); err != nil { // those that began meanwhile; until now, they may have lost packets
 		return err
 	}
 	return g.publish(unfinished, pins)
@@ -87,8 +87,8 @@ func (g *Guard) create(old mapSet) (unfinished string, oldFlows *oldMap, err err
 			kept[name] = m
 		}
 	}
-	// The kernel cancels the timers of a table that is not pinned. The counts are those of one table.
-	if kept[bpfMapFlows] == nil || kept[bpfMapFlowCounts] == nil || !g.isPinned(bpfMapFlows, kept[bpfMapFlows]) {
+	// The timers of a table read the counts and the endpoints of the programs that started them. Without a pin, the kernel cancels them.
+	if kept[bpfMapFlows] == nil || kept[bpfMapFlowCounts] == nil || kept[bpfMapEndpoints] == nil || !g.isPinned(bpfMapFlows, kept[bpfMapFlows]) {
 		oldFlows = changed[bpfMapFlows]
 		delete(kept, bpfMapFlows)
 		delete(kept, bpfMapFlowCounts)
@@ -116,7 +116,7 @@ func (g *Guard) isPinned(name string, m *ebpf.Map) bool {
 	return err == nil && pinned[idOf(m)] != ""
 }
 
-// attachAll attaches the programs to all endpoints and their parents. No packet is lost.
+// attachAll attaches the programs to all endpoints and their parents, each in the place of the old one.
 func (g *Guard) attachAll(h *rtnl.Handle, endpoints map[uint32]bpfEndpoint) error {
 	var errs []error
 	add := func(err error) {

@@ -265,10 +265,21 @@ func (g *Guard) SetParent(h *rtnl.Handle, index int, parent rtnl.Link) error {
 
 // Sync deletes the entries of endpoints whose links are gone, and follows their parents: a parent may have another MAC or other addresses,
 // have lost its programs, or have its carrier again. h is a handle on the host's namespace.
-func (g *Guard) Sync(h *rtnl.Handle) error {
-	endpoints, links, err := g.endpointsAndLinks(h)
-	if err != nil {
+func (g *Guard) Sync(h *rtnl.Handle) error { return g.sync(h, false) }
+
+// Follow is Sync, and also sets the host end of each container down whose parent has no carrier. The container's link then has none, as a
+// macvlan. It is for a caller that goes on watching the parents, and calls GiveCarriers when it ends.
+func (g *Guard) Follow(h *rtnl.Handle) error { return g.sync(h, true) }
+
+func (g *Guard) sync(h *rtnl.Handle, takeCarriers bool) error {
+	endpoints, err1 := entries[uint32, bpfEndpoint](g.maps.Endpoints)
+	list, err2 := h.Links()
+	if err := errors.Join(err1, err2); err != nil {
 		return err
+	}
+	links := make(map[uint32]rtnl.Link, len(list))
+	for _, l := range list {
+		links[uint32(l.Index)] = l
 	}
 	var errs []error
 	parents := make(map[uint32]bool) // whether an endpoint shares the MAC
@@ -278,6 +289,10 @@ func (g *Guard) Sync(h *rtnl.Handle) error {
 			continue
 		}
 		parent, ok := links[e.Parent]
+		if takeCarriers && e.Parent != 0 && !parent.Carrier && links[index].Up {
+			e.Flags |= bpfFlagNO_CARRIER
+			errs = append(errs, g.takeCarrier(h, index, e))
+		}
 		if !ok {
 			continue
 		}
@@ -300,36 +315,18 @@ func (g *Guard) Sync(h *rtnl.Handle) error {
 	return errors.Join(errs...)
 }
 
-// endpointsAndLinks returns all endpoints, and all links of the host, by index.
-func (g *Guard) endpointsAndLinks(h *rtnl.Handle) (map[uint32]bpfEndpoint, map[uint32]rtnl.Link, error) {
-	endpoints, err1 := entries[uint32, bpfEndpoint](g.maps.Endpoints)
-	list, err2 := h.Links()
-	links := make(map[uint32]rtnl.Link, len(list))
-	for _, l := range list {
-		links[uint32(l.Index)] = l
+// takeCarrier first writes the entry, which has the flag by which the carrier is given back.
+func (g *Guard) takeCarrier(h *rtnl.Handle, index uint32, e bpfEndpoint) error {
+	if err := put(g.maps.Endpoints, index, &e, ebpf.UpdateExist); err != nil {
+		return err
 	}
-	return endpoints, links, errors.Join(err1, err2)
+	if err := h.ClearFlags(int(index), unix.IFF_UP); err != nil && !errors.Is(err, unix.ENODEV) {
+		return fmt.Errorf("set link %d down: %w", index, err)
+	}
+	return nil
 }
 
-// TakeCarriers sets the host end of each container down whose parent has no carrier. The container's link then has none, as a macvlan.
-// Sync undoes it when the parent has one again, so only a caller that goes on watching the parents may call TakeCarriers.
-func (g *Guard) TakeCarriers(h *rtnl.Handle) error {
-	endpoints, links, err := g.endpointsAndLinks(h)
-	errs := []error{err}
-	for index, e := range endpoints {
-		if err != nil || e.Parent == 0 || links[e.Parent].Carrier || !links[index].Up {
-			continue
-		}
-		e.Flags |= bpfFlagNO_CARRIER
-		var w writer
-		w.put(g.maps.Endpoints, index, &e)
-		w.do(func() error { return h.ClearFlags(int(index), unix.IFF_UP) })
-		errs = append(errs, w.err)
-	}
-	return errors.Join(errs...)
-}
-
-// GiveCarriers undoes TakeCarriers, whatever the parents have.
+// GiveCarriers gives back the carriers that Follow has taken, whatever the parents have.
 func (g *Guard) GiveCarriers(h *rtnl.Handle) error {
 	endpoints, err := entries[uint32, bpfEndpoint](g.maps.Endpoints)
 	errs := []error{err}

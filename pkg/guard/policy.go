@@ -10,13 +10,11 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	"github.com/cilium/ebpf"
 
 	"github.com/underlay-cni/underlay/pkg/fileutil"
-	"github.com/underlay-cni/underlay/pkg/netns"
 )
 
 // Policies are the rules of all endpoints. Package policy of the agent compiles them, and explains identities.
@@ -28,9 +26,9 @@ type Policies struct {
 	Rules  map[Rule]struct{}
 	// Endpoints by the index of the host end, also those without policies.
 	Endpoints map[int]EndpointPolicy
-	// OpenNetns opens the network namespace of an endpoint. When a running container gets its first policy, its sockets show which side
-	// began its connections. If OpenNetns is nil, the next packet of each counts as the first.
-	OpenNetns func(index int) (*netns.NS, error)
+	// Seed: the first policy of a running container applies only after Guard.Seed has read its connections. Without Seed, it applies at once,
+	// and the next packet of each connection counts as the first.
+	Seed bool
 }
 
 // Owner is a container of this host. Its address has the identity Unselected as soon as the container is gone, also without an agent.
@@ -204,7 +202,6 @@ func (d difference[K, V]) deleteOld(w *writer) {
 func (g *Guard) setEndpoints(p Policies) (changed bool, err error) {
 	all, err := entries[uint32, bpfEndpoint](g.maps.Endpoints)
 	errs := []error{err}
-	hostConnections := sync.OnceValues(connections)
 	for index, old := range all {
 		want, ok := p.Endpoints[int(index)]
 		if !ok {
@@ -218,27 +215,15 @@ func (g *Guard) setEndpoints(p Policies) (changed bool, err error) {
 		if want.Ingress {
 			e.Flags |= bpfFlagINGRESS_POLICY
 		}
-		if e == old {
-			continue
+		if e.Flags&bpfFlagPOLICIES == 0 {
+			e.Flags &^= bpfFlagSEEDING
+		} else if p.Seed && old.Flags&bpfFlagPOLICIES == 0 {
+			e.Flags |= bpfFlagSEEDING
 		}
-		changed = true
-		write := func() error { return put(g.maps.Endpoints, index, &e, ebpf.UpdateExist) }
-		if p.OpenNetns == nil || old.Flags&bpfFlagPOLICIES != 0 || e.Flags&bpfFlagPOLICIES == 0 {
-			errs = append(errs, write())
-			continue
+		if e != old {
+			changed = true
+			errs = append(errs, put(g.maps.Endpoints, index, &e, ebpf.UpdateExist))
 		}
-		ns, err := p.OpenNetns(int(index))
-		if err != nil { // the policy applies all the same
-			if errs = append(errs, write()); !errors.Is(err, netns.ErrGone) {
-				errs = append(errs, err)
-			}
-			continue
-		}
-		// Before the policy applies, so that no packet of an old connection is lost, and after, for those that began in between.
-		host, err := hostConnections()
-		seeded := make(map[socket]bool)
-		errs = append(errs, err, g.seedFlows(index, e, ns, host, seeded), write(), g.seedFlows(index, e, ns, host, seeded))
-		ns.Close()
 	}
 	return changed, errors.Join(errs...)
 }

@@ -42,6 +42,9 @@ const upgradeTime = 2 * time.Minute
 // retryInterval.
 const minInterval, resyncInterval, retryInterval = 50 * time.Millisecond, 30 * time.Second, 2 * time.Second
 
+// maxPause limits the pause after a long sync, and the time that a sync reads sockets: an ADD waits 5 seconds for its policies.
+const maxPause = time.Second
+
 // sourcesTimeout is how long after its start the agent waits for Sources before it replaces the rules of the last one.
 const sourcesTimeout = 10 * time.Second
 
@@ -181,14 +184,14 @@ func (t *Task) wait(ctx context.Context, took, next time.Duration) {
 	select {
 	case <-ctx.Done():
 		return
-	case <-time.After(2 * took):
+	case <-time.After(min(2*took, maxPause)):
 	}
 	select {
 	case <-ctx.Done():
 		return
 	case <-changed:
 		return
-	case <-time.After(minInterval - 2*took):
+	case <-time.After(max(minInterval, 2*took) - min(2*took, maxPause)):
 	}
 	select {
 	case <-ctx.Done():
@@ -332,7 +335,7 @@ func (t *Task) maintain(ctx context.Context, h *rtnl.Handle) (loaded bool, err e
 	for index, parent := range parents {
 		errs = append(errs, g.SetParent(h, index, parent))
 	}
-	return true, errors.Join(append(errs, g.Sync(h), g.TakeCarriers(h), t.countDrops(ctx, g, h), t.reportProblems(g))...)
+	return true, errors.Join(append(errs, g.Follow(h), t.countDrops(ctx, g, h), t.reportProblems(g))...)
 }
 
 // openGuard opens the eBPF programs, and replaces those of the version before this agent.
@@ -444,9 +447,7 @@ func (t *Task) enforce(ctx context.Context, h *rtnl.Handle, loaded bool) error {
 		return errors.Join(err, openErr)
 	}
 	tables, isolated := t.compile(networks)
-	tables.OpenNetns = func(index int) (*netns.NS, error) {
-		return ledger.OpenNetns(attachments[slices.Index(indexes, index)].Netns)
-	}
+	tables.Seed = true
 	if loaded {
 		g, err := guard.Open(ctx, t.Ledger.RunDir())
 		if err != nil {
@@ -459,12 +460,28 @@ func (t *Task) enforce(ctx context.Context, h *rtnl.Handle, loaded bool) error {
 		err = g.SetPolicies(tables, t.written)
 		if t.written = &tables; err != nil {
 			t.written = nil
+		}
+		if err := errors.Join(err, t.seed(g, attachments, indexes)); err != nil {
 			return err
 		}
 	}
 	t.isolated.Store(&isolated)
 	t.releaseNumbers()
 	return t.setOpenNetworks(open)
+}
+
+// seed lets the first policies of running containers apply. If they are many, it leaves some to the next sync, since ADDs wait meanwhile.
+func (t *Task) seed(g *guard.Guard, attachments []ipam.AttachmentRecord, indexes []int) error {
+	done, err := g.Seed(func(index int) (*netns.NS, error) {
+		if i := slices.Index(indexes, index); i >= 0 {
+			return ledger.OpenNetns(attachments[i].Netns)
+		}
+		return nil, netns.ErrGone
+	}, maxPause)
+	if !done {
+		t.changed.Notify()
+	}
+	return err
 }
 
 // setOpenNetworks informs plugins which networks have no policies.

@@ -407,7 +407,7 @@ func TestWait(t *testing.T) {
 			took, want time.Duration
 		}{
 			{ledger, time.Millisecond, 2 * time.Millisecond}, {task.changed, time.Millisecond, minInterval},
-			{ledger, time.Second, 2 * time.Second}, {task.changed, time.Second, 2 * time.Second}, {nil, time.Millisecond, minInterval + resyncInterval},
+			{ledger, time.Second, maxPause}, {task.changed, time.Second, 2 * time.Second}, {nil, time.Millisecond, minInterval + resyncInterval},
 		} {
 			began := time.Now()
 			tt.trigger.Notify()

@@ -10,7 +10,7 @@ enum timeout {
 	CLOSED = 10,     // two FINs, or an RST
 	ASKED_GROUP = 10, // stations answer a search within 5 (UPnP)
 	UNANSWERED = 30,
-	DATAGRAMS = 120,
+	DATAGRAMS = 120, // unless all were within 2 seconds, as those of DNS
 	IN_FLIGHT = 300, // the container retransmits at least each 120, and gives up without an RST
 	HALF_CLOSED = 3600,
 	ESTABLISHED = 5 * 86400,
@@ -18,6 +18,8 @@ enum timeout {
 
 // A timer fires at least this often, in seconds, and so finds that its timeout has become shorter, or its container is gone.
 #define TIMER_INTERVAL 60
+
+#define FIRST_FLOWS 64 // see has_room
 
 static __always_inline bool is_closed(const struct flow_state *state)
 {
@@ -33,8 +35,10 @@ static __always_inline enum timeout timeout_of(const struct flow_key *key, const
 	if (!state->answered)
 		return UNANSWERED;
 	if (key->protocol != IPPROTO_TCP)
-		return DATAGRAMS;
-	return state->in_flight ? IN_FLIGHT : state->fin[EGRESS] || state->fin[INGRESS] ? HALF_CLOSED : ESTABLISHED;
+		return state->seen - state->began > 2 ? DATAGRAMS : UNANSWERED;
+	if (state->in_flight)
+		return IN_FLIGHT;
+	return state->fin[EGRESS] || state->fin[INGRESS] || state->maybe_reset ? HALF_CLOSED : ESTABLISHED;
 }
 
 // start_timer has the timer fire when the flow ends. It returns false if that time has passed.
@@ -83,7 +87,7 @@ static __always_inline enum flow_class class_of(const struct flow_key *key, __u3
 
 // has_room reports whether the container has fewer flows of a class than the table has free entries. So the container with
 // the most flows is the first whose new ones are dropped, and a flood from outside stops neither those that it begins nor
-// the probes of the node.
+// the probes of the node. The last sixteenth of the table is for the first flows of each class, whatever others have taken.
 __noinline bool has_room(const struct flow_key *key, __u32 direction)
 {
 	const __u32 host = 0;
@@ -91,7 +95,10 @@ __noinline bool has_room(const struct flow_key *key, __u32 direction)
 		return false;
 	__u32 index = key->index;
 	struct flow_count *own = bpf_map_lookup_elem(&flow_counts, &index), *all = bpf_map_lookup_elem(&flow_counts, &host);
-	return own && all && own->flows[class_of(key, direction)] < max_flows - all->flows[0];
+	if (!own || !all)
+		return false;
+	__s64 has = own->flows[class_of(key, direction)], free = max_flows - all->flows[0];
+	return has < free - max_flows / 16 || (has < FIRST_FLOWS && free > 0);
 }
 
 // insert_flow adds a flow, or replaces its state. It returns false if the table or the memory is full.
@@ -135,6 +142,8 @@ __noinline int follow_tcp(struct __sk_buff *skb, struct flow_state *state, const
 		// A stranger does not know the sequence number.
 		if (direction == EGRESS || !state->answered || sequence - state->acknowledged <= state->received - state->acknowledged)
 			state->reset = true;
+		else if (!state->acknowledged)
+			state->maybe_reset = true;
 		return 0;
 	}
 	if (direction == INGRESS) {
@@ -146,7 +155,7 @@ __noinline int follow_tcp(struct __sk_buff *skb, struct flow_state *state, const
 			state->fin[INGRESS] = true;
 		return 0;
 	}
-	state->reset = false; // the container goes on
+	state->reset = state->maybe_reset = false; // the container goes on
 	if (h.flags & TCP_SYN) // another connection with the same ports
 		state->fin[EGRESS] = state->fin[INGRESS] = state->in_flight = false;
 	if (h.flags & TCP_FIN)

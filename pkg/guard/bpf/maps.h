@@ -64,10 +64,11 @@ enum flag {
 	DHCP_CLIENT = 1 << 11, // its addresses may be from a DHCP server behind a router
 	HOST_ACCESS = 1 << 12, // may send to any address through the host
 	HAS_QDISC = 1 << 13,   // the host end has a qdisc that limits what the container receives
+	SEEDING = 1 << 14,     // the container has got its first policy, which applies when its older connections are flows
 
 	// Only Go reads these.
-	ADDS_MAC = 1 << 14,   // the filter of the parent's NIC may have the MAC for this endpoint
-	NO_CARRIER = 1 << 15, // the host end is down because the parent has no carrier
+	ADDS_MAC = 1 << 15,   // the filter of the parent's NIC may have the MAC for this endpoint
+	NO_CARRIER = 1 << 16, // the host end is down because the parent has no carrier
 
 	POLICIES = EGRESS_POLICY | INGRESS_POLICY,
 };
@@ -218,14 +219,15 @@ enum flow_class { OUTBOUND, INBOUND_TCP, INBOUND_OTHER, OF_NODE, FLOW_CLASSES };
 
 // Two CPUs may handle the two directions of a flow at once, so no field has several flags.
 struct flow_state {
-	__u32 seen;     // time of the last packet
-	__u32 revision; // at which the policies allowed it
+	__u32 began, seen; // times of the first and the last packet
+	__u32 revision;    // at which the policies allowed it
 	// Sequence numbers of TCP: behind what the container has sent, has acknowledged, and has received in order.
 	__u32 sent, acknowledged, received;
 	__u8 direction; // of the first packet
 	bool answered;
 	bool in_flight; // the peer has not acknowledged all that the container has sent
 	bool reset;
+	bool maybe_reset; // by an RST that cannot be checked, since the flow has had no packet of the container
 	bool fin[2]; // by direction
 };
 

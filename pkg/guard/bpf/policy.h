@@ -31,7 +31,7 @@ __noinline bool may_begin(struct __sk_buff *skb, const struct endpoint *endpoint
 {
 	if (!endpoint || !key)
 		return false;
-	if (direction & NODE || !(endpoint->flags & (direction & INGRESS ? INGRESS_POLICY : EGRESS_POLICY)))
+	if (direction & NODE || endpoint->flags & SEEDING || !(endpoint->flags & (direction & INGRESS ? INGRESS_POLICY : EGRESS_POLICY)))
 		return true;
 	struct rule_key rule = {FULL_RULE, endpoint->policy, 0, direction, key->protocol, direction & INGRESS ? key->local_port : key->remote_port};
 	if (bpf_map_lookup_elem(&rules, &rule))
@@ -186,7 +186,7 @@ __noinline enum reason begin_flow(struct __sk_buff *skb, const struct flow_key *
 {
 	if (!key || !packet)
 		return MALFORMED;
-	struct flow_state state = {.seen = seconds(), .revision = revision, .direction = direction};
+	struct flow_state state = {.began = seconds(), .seen = seconds(), .revision = revision, .direction = direction};
 	if (packet->protocol == IPPROTO_TCP)
 		follow_tcp(skb, &state, packet, EGRESS); // the others begin as handshakes
 	return has_room(key, direction) && insert_flow(key, &state) ? PASS : FLOW_TABLE_FULL;
@@ -240,7 +240,8 @@ __noinline enum reason follow_handshake(struct __sk_buff *skb, const struct flow
 	if (h.flags & (TCP_SYN | TCP_RST) || !(egress || (handshake->answered && bpf_ntohl(h.acknowledgement) == handshake->sent)))
 		return PASS;
 	__u32 received = bpf_ntohl(egress ? h.acknowledgement : h.sequence);
-	struct flow_state state = {seconds(), handshake->revision, handshake->sent, received, received, handshake->direction, true, handshake->answered};
+	struct flow_state state = {.seen = seconds(), .revision = handshake->revision, .sent = handshake->sent, .acknowledged = received,
+				   .received = received, .direction = handshake->direction, .answered = true, .in_flight = handshake->answered};
 	follow_tcp(skb, &state, packet, egress ? EGRESS : INGRESS);
 	if (!has_room(key, handshake->direction) || !insert_flow(key, &state))
 		return FLOW_TABLE_FULL;
@@ -274,6 +275,8 @@ __noinline enum reason check_first(struct __sk_buff *skb, const struct endpoint 
 		return MALFORMED;
 	bool egress = direction == EGRESS, tcp = packet->protocol == IPPROTO_TCP;
 	bool to_group = !tcp && is_to_group(endpoint, packet);
+	if (endpoint->flags & SEEDING && !(tcp && is_request(packet)))
+		return PASS; // it does not show the direction
 	__u32 revision = current_revision(); // before the rules, which may change meanwhile
 	if (!may_begin(skb, endpoint, key, direction)) {
 		bool may_answer = !to_group && (packet->protocol == IPPROTO_UDP || is_echo_reply(packet));
