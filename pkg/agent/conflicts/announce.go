@@ -39,7 +39,8 @@ func (t *Task) watchFailovers(ctx context.Context) error {
 	})
 }
 
-// announceOn announces the addresses of all containers on an interface, or on any if index is 0.
+// announceOn announces the addresses of all containers on an interface, or on any if index is 0. Guarded containers also report their
+// multicast groups again, for switches that snoop. The kernel has other containers do so.
 func (t *Task) announceOn(ctx context.Context, h *rtnl.Handle, index int) error {
 	all, err := t.Ledger.Attachments(ctx, "")
 	errs := []error{err}
@@ -48,12 +49,20 @@ func (t *Task) announceOn(ctx context.Context, h *rtnl.Handle, index int) error 
 			errs = append(errs, fmt.Errorf("containers of ipvlan with guard may send with the old MAC of the parent: %w", err))
 		}
 	}
+	var ends []rtnl.Link
 	for _, a := range all {
-		if parent := parentOf(h, a).Index; parent != 0 && (index == 0 || parent == index) {
-			errs = append(errs, announce(a))
+		if parent := parentOf(h, a).Index; parent == 0 || index != 0 && parent != index {
+			continue
+		}
+		errs = append(errs, announce(a))
+		if !a.Shared.Guard {
+			continue
+		}
+		if end, err := h.LinkByName(link.HostVethName(a.Attachment.String())); err == nil && end.Carrier { // else it cannot receive
+			ends = append(ends, end)
 		}
 	}
-	return errors.Join(errs...)
+	return errors.Join(append(errs, queryGroups(ends))...)
 }
 
 // syncGuard has guarded ipvlan containers send with the MAC that the parent has now: with fail_over_mac, a bond changes it at a failover.

@@ -4,7 +4,8 @@
 //     for. An ADD probes too, but waits for half a millisecond only.
 //   - It probes the addresses of attachments after the ADD and half a minute later, and listens for machines that announce an address which
 //     a container has. An operator has to decide then which of them stops.
-//   - It announces the addresses of containers again, half a minute after the ADD and after the failover of a bond.
+//   - It announces the addresses of containers again, half a minute after the ADD and after the failover of a bond. After a failover,
+//     it also has guarded containers report their multicast groups again.
 //
 // Probes are sent from the parents of attachments that were made in the last minute, unless these have no conflict detection. A machine
 // that answers for all addresses, also for one that a container has, does proxy ARP, and does not use them.
