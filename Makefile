@@ -224,7 +224,7 @@ packages:
 	apt-get update -qq
 	DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends -o DPkg::Lock::Timeout=120 $${missing[@]}
 	# The tests start daemons of their own; Debian's would stay behind.
-	for daemon in containerd:containerd etcd-server:etcd bird2:bird frr:frr; do
+	for daemon in containerd:containerd etcd-server:etcd bird2:bird frr:frr keepalived:keepalived; do
 		if [[ " $${missing[*]} " == *" $${daemon%:*} "* ]]; then
 			systemctl disable --now $${daemon#*:} 2>/dev/null || true
 		fi
@@ -261,7 +261,7 @@ STAGES := packages kernel lint test-packages test-e2e test-guest
 SEQUENTIAL := ipam/block ipam/datastore/kubernetes pkg/underlayctl
 
 .PHONY: test
-test: PACKAGES := ca-certificates curl procps iproute2 iputils-ping nftables busybox-static bird2 frr containerd runc etcd-server etcd-client clang-14 llvm-14 libbpf-dev linux-libc-dev $(GUEST)
+test: PACKAGES := ca-certificates curl procps iproute2 iputils-ping nftables ethtool keepalived busybox-static bird2 frr containerd runc etcd-server etcd-client clang-14 llvm-14 libbpf-dev linux-libc-dev $(GUEST)
 test: root ## everything but the benchmarks; sets a fresh Debian machine up by itself
 	@times=
 	trap 'printf "\n== times ==\n%s" "$$times"' EXIT
