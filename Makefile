@@ -322,19 +322,25 @@ test-guest: root packages kernel ## conformance, and tests for which most kernel
 DEBIAN_KERNELS := /var/cache/underlay
 
 .PHONY: test-debian
-test-debian: PACKAGES := ca-certificates debian-archive-keyring qemu-system-x86 busybox-static kmod xz-utils iproute2
+test-debian: PACKAGES := ca-certificates debian-archive-keyring qemu-system-x86 busybox-static kmod xz-utils iproute2 iputils-ping procps nftables ethtool keepalived
 test-debian: root packages ## tests of guard on the stock kernels of Debian 12 and 13, in QEMU
 	@store=$$(mktemp -d)
 	trap 'rm -rf "$$store"' EXIT
 	go run ./e2e/binaries/prebuild "$$store"
-	go test -c -tags vlan -o "$$store/e2e.test" ./e2e
+	go test -c -tags vlan,bond -o "$$store/e2e.test" ./e2e
 	go test -c -tags bpflsm -o "$$store/enforcer.test" ./pkg/agent/enforcer
+	# boot RELEASE PROGRAM TESTS. With -test.short, loads have a tenth of their size.
+	boot() {
+		(cd e2e && vm/debian.sh $$1 $(DEBIAN_KERNELS) env UNDERLAY_PREBUILT="$$store" ../pkg/testutil/isolate.sh \
+			"$$store/$$2" -test.run "$$3" -test.v -test.short -test.parallel 1)
+	}
 	for release in bookworm trixie; do
 		$(call section,guard on $$release)
-		for tests in 'e2e.test -test.run TestGuard' 'enforcer.test -test.run TestFence'; do
-			(cd e2e && vm/debian.sh $$release $(DEBIAN_KERNELS) env UNDERLAY_PREBUILT="$$store" ../pkg/testutil/isolate.sh "$$store"/$$tests -test.v -test.parallel 1)
-		done
+		boot $$release e2e.test TestGuard
+		boot $$release enforcer.test TestFence
 	done
+	$(call section,guard on trixie with lockdown)
+	KERNEL_ARGS=lockdown=confidentiality boot trixie e2e.test '^TestGuard(ChecksumOffload)?$$'
 
 HELM ?= helm
 

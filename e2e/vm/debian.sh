@@ -1,6 +1,6 @@
 #!/bin/bash
 # Runs a command on the stock kernel of a Debian release, in QEMU without KVM: debian.sh RELEASE FOLDER COMMAND...
-# FOLDER keeps the kernel. The guest sees the files of this machine; what it writes is lost.
+# FOLDER keeps the kernel. The guest sees the files of this machine; what it writes is lost. KERNEL_ARGS has further arguments for the kernel.
 set -euo pipefail
 release=$1 folder=$2/$1
 shift 2
@@ -20,6 +20,9 @@ download() {
 }
 [ -d "$folder/boot" ] || download
 version=$(ls "$folder/lib/modules")
+
+# The guest cannot load modules on demand.
+modules='veth tun macvlan ipvlan 8021q bridge bonding cls_bpf sch_ingress sch_tbf af_packet tcp_diag udp_diag nft_nat nft_masq nft_chain_nat nft_ct nf_conntrack_bridge'
 
 # The initial file system mounts the files of this machine below an overlay in memory.
 initrd=$(mktemp -d)
@@ -50,9 +53,7 @@ cat >"$initrd/root/init" <<-END
 	\$b mount -t tmpfs run /new/run && \$b mount -t cgroup2 cgroup /new/sys/fs/cgroup
 	\$b mount -t bpf bpf /new/sys/fs/bpf && \$b mount -t securityfs security /new/sys/kernel/security
 	export HOME=/root PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
-	for module in veth macvlan ipvlan 8021q bridge cls_bpf sch_ingress sch_tbf af_packet nft_nat nft_chain_nat nft_ct nf_conntrack_bridge; do
-		\$b chroot /new /sbin/modprobe -d "$folder" \$module || true
-	done
+	\$b chroot /new /sbin/modprobe -d "$folder" --all $modules || true
 	set +e
 	\$b chroot /new /bin/sh -c "cd '$PWD' && ip link set lo up && \$(\$b cat /command)" 2>&1
 	echo "exit status \$?"
@@ -62,6 +63,6 @@ chmod +x "$initrd/root/init"
 (cd "$initrd/root" && find . | busybox cpio -o -H newc 2>/dev/null) >"$initrd/initrd"
 
 qemu-system-x86_64 -accel tcg,thread=multi -cpu max -smp "$(nproc)" -m 2048 -nodefaults -no-reboot -display none -serial stdio \
-	-kernel "$folder/boot/vmlinuz-$version" -initrd "$initrd/initrd" -append "console=ttyS0 quiet loglevel=3 mitigations=off" \
+	-kernel "$folder/boot/vmlinuz-$version" -initrd "$initrd/initrd" -append "console=ttyS0 quiet loglevel=3 mitigations=off ${KERNEL_ARGS:-}" \
 	-virtfs local,path=/,mount_tag=machine,security_model=none,readonly=on,multidevs=remap | tee "$initrd/log"
 tail -c 2000 "$initrd/log" | grep -q '^exit status 0'
