@@ -35,8 +35,8 @@ struct sk_buff {
 	struct net_device *dev;
 	unsigned long _skb_refdst;
 	struct sock *sk;
-	__u8 ip_summed : 2;
-	__u16 csum_start, csum_offset, mac_header;
+	__u8 ip_summed : 2, encapsulation : 1;
+	__u16 csum_start, csum_offset, mac_header, inner_network_header;
 } KERNEL;
 
 // Since Linux 6.2, programs read kernel structs directly. That is faster than bpf_probe_read_kernel, and is permitted with
@@ -52,6 +52,7 @@ extern void *bpf_rdonly_cast(const void *, __u32) __ksym __weak;
 // start on, and writes the result at start + offset.
 struct checksum {
 	int start, offset;
+	int inner; // of a tunnel: the offset of the IP header in it; else 0
 };
 
 static __always_inline bool read_checksum(bool direct, struct sk_buff *skb, struct checksum *checksum)
@@ -61,6 +62,8 @@ static __always_inline bool read_checksum(bool direct, struct sk_buff *skb, stru
 		return false;
 	checksum->start = (int)READ(direct, skb, csum_start) - READ(direct, skb, mac_header);
 	checksum->offset = READ(direct, skb, csum_offset);
+	if (READ_BITS(direct, skb, encapsulation))
+		checksum->inner = (int)READ(direct, skb, inner_network_header) - READ(direct, skb, mac_header);
 	return true;
 }
 

@@ -237,6 +237,9 @@ __noinline enum reason check_offload(struct __sk_buff *skb, const struct packet 
 		return OFFLOAD;
 	if (!has_checksum)
 		return PASS;
+	// Segmentation writes to the inner IP header. A tap says where that is, and Linux 6.18 lets it overlap the outer headers.
+	if (skb->gso_size && checksum.inner && checksum.inner < packet->transport + (packet->protocol == IPPROTO_UDP ? UDP_HEADER : 0))
+		return OFFLOAD;
 	int start = checksum.start - packet->transport;
 	switch (packet->protocol) {
 	case IPPROTO_TCP:
