@@ -322,25 +322,27 @@ test-guest: root packages kernel ## conformance, and tests for which most kernel
 DEBIAN_KERNELS := /var/cache/underlay
 
 .PHONY: test-debian
-test-debian: PACKAGES := ca-certificates debian-archive-keyring qemu-system-x86 busybox-static kmod xz-utils iproute2 iputils-ping procps nftables ethtool keepalived
-test-debian: root packages ## tests of guard on the stock kernels of Debian 12 and 13, in QEMU
+test-debian: PACKAGES := ca-certificates debian-archive-keyring qemu-system-x86 busybox-static kmod xz-utils iproute2 iputils-ping procps nftables ethtool keepalived clang-14 libbpf-dev linux-libc-dev
+test-debian: root packages ## tests of guard on the stock kernels of Debian 12 and 13, in QEMU (RELEASES=bookworm)
 	@store=$$(mktemp -d)
 	trap 'rm -rf "$$store"' EXIT
 	go run ./e2e/binaries/prebuild "$$store"
 	go test -c -tags vlan,bond -o "$$store/e2e.test" ./e2e
+	go test -c -o "$$store/guard.test" ./pkg/guard
 	go test -c -tags bpflsm -o "$$store/enforcer.test" ./pkg/agent/enforcer
-	# boot RELEASE PROGRAM TESTS. With -test.short, loads have a tenth of their size.
+	# boot RELEASE FOLDER TESTS FLAG... With -test.short, loads have a tenth of their size.
 	boot() {
-		(cd e2e && vm/debian.sh $$1 $(DEBIAN_KERNELS) env UNDERLAY_PREBUILT="$$store" ../pkg/testutil/isolate.sh \
-			"$$store/$$2" -test.run "$$3" -test.v -test.short -test.parallel 1)
+		(cd $$2 && $(CURDIR)/e2e/vm/debian.sh $$1 $(DEBIAN_KERNELS) env UNDERLAY_PREBUILT="$$store" $(CURDIR)/pkg/testutil/isolate.sh \
+			"$$store/$${2##*/}.test" -test.run "$$3" -test.v -test.short -test.parallel 1 "$${@:4}")
 	}
-	for release in bookworm trixie; do
+	for release in $(or $(RELEASES),bookworm trixie); do
 		$(call section,guard on $$release)
-		boot $$release e2e.test TestGuard
-		boot $$release enforcer.test TestFence
+		boot $$release pkg/guard . -test.skip TestWireWithoutCheck -frames 10000
+		boot $$release e2e TestGuard
+		boot $$release pkg/agent/enforcer TestFence
 	done
 	$(call section,guard on trixie with lockdown)
-	KERNEL_ARGS=lockdown=confidentiality boot trixie e2e.test '^TestGuard(ChecksumOffload)?$$'
+	KERNEL_ARGS=lockdown=confidentiality boot trixie e2e '^TestGuard(ChecksumOffload)?$$'
 
 HELM ?= helm
 
