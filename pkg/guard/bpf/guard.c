@@ -93,20 +93,26 @@ __noinline __u32 find_address(struct __sk_buff *skb, __u32 parent, const struct 
 	return index && bpf_map_lookup_elem(&endpoints, index) ? *index : ALL;
 }
 
+// owner_at is owner_of for the IPv6 address at an offset of the frame.
+static __always_inline __u32 owner_at(struct __sk_buff *skb, __u32 parent, __u32 offset)
+{
+	struct address address;
+	return load_address(skb, offset, true, &address) ? owner_of(skb, parent, &address) : 0;
+}
+
 // claimed returns the container on the parent whose address a frame claims; 0 if there is none.
 __noinline __u32 claimed(struct __sk_buff *skb, __u32 parent, const struct packet *packet)
 {
 	if (!packet || (!packet->transport && !is_arp(packet)))
 		return 0;
 	// A redirect names a next hop, with its MAC, and then a destination.
-	int targets = is_icmpv6(packet, NEIGHBOUR_ADVERTISEMENT) ? 1 : is_icmpv6(packet, REDIRECT) ? 2 : 0;
-	for (int i = 0; i < targets; i++) {
-		struct address target;
-		__u32 owner = load_address(skb, packet->transport + NEIGHBOUR_TARGET + i * sizeof target, true, &target) ? owner_of(skb, parent, &target) : 0;
-		if (owner)
-			return owner;
-	}
-	return owner_of(skb, parent, &packet->source);
+	bool redirects = is_icmpv6(packet, REDIRECT);
+	__u32 owner = 0, at = packet->transport + NEIGHBOUR_TARGET;
+	if (redirects || is_icmpv6(packet, NEIGHBOUR_ADVERTISEMENT))
+		owner = owner_at(skb, parent, at);
+	if (redirects && !owner)
+		owner = owner_at(skb, parent, at + sizeof(struct address));
+	return owner ?: owner_of(skb, parent, &packet->source);
 }
 
 static __always_inline __u32 routed(const struct packet *packet)
