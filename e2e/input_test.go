@@ -166,8 +166,6 @@ var inputs = []input{
 	{name: "master is a port of a bridge, with guard", conf: keys{"guard": true}, make: on("ip link add br1 up type bridge", "ip link set eth1 master br1"),
 		code: codeParent, at: "master", texts: []string{`"eth1"`, `"br1"`}},
 	{name: "allowedMACs without guard", conf: keys{"allowedMACs": []string{"52:54:00:00:00:00/24"}}, code: codeConfig, at: "allowedMACs", texts: []string{"needs guard"}},
-	{name: "allowedEtherTypes on ipvlan", conf: keys{"guard": true, "type": "ipvlan", "allowedEtherTypes": []string{"0x88cc"}}, code: codeConfig, at: "allowedEtherTypes",
-		texts: []string{"use macvlan"}},
 	{name: "master is no Ethernet interface, with guard", conf: keys{"guard": true, "master": "lo"}, code: codeParent, at: "master", texts: []string{`"lo"`, "Ethernet"}},
 	{name: "master only on the host", conf: keys{"linkInContainer": true}, code: codeParent, at: "master", texts: []string{`"eth1"`}},
 	{name: "passthru beside others", conf: keys{"mode": "passthru"}, make: withContainer(nil), code: codeParent, at: "master", texts: []string{`"eth1"`, "passthru"}},

@@ -22,6 +22,7 @@ func TestIpvlanInput(t *testing.T) {
 
 		{name: "mac", conf: keys{"mac": mac1}, code: codeConfig, at: "mac", texts: []string{"MAC of its parent"}},
 		{name: "macPrefix", conf: keys{"macPrefix": "02:42"}, code: codeConfig, at: "macPrefix", texts: []string{"MAC of its parent"}},
+		{name: "allowedEtherTypes", conf: keys{"guard": true, "allowedEtherTypes": []string{"0x88cc"}}, code: codeConfig, at: "allowedEtherTypes", texts: []string{"use macvlan"}},
 		{name: "MAC", args: [][2]string{{"MAC", mac1}}, code: codeConfig, at: "mac", texts: []string{"MAC of its parent"}},
 		{name: "runtimeConfig.mac", conf: keys{"runtimeConfig": keys{"mac": mac1}}, code: codeConfig, at: "mac", texts: []string{"MAC of its parent"}},
 
