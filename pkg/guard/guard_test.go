@@ -462,7 +462,7 @@ func compile(t *testing.T, changes ...[2]string) []byte {
 // New containers reach them. Links that are gone do not matter.
 func TestUpgrade(t *testing.T) {
 	versions := [][]byte{
-		compile(t, [2]string{"#define MAX_RECORDS 256", "#define MAX_RECORDS 200"}), // the same maps
+		compile(t, [2]string{"#define MAX_ITEMS 512", "#define MAX_ITEMS 500"}), // the same maps
 		compile(t, [2]string{"struct endpoint, MAX_ENDPOINTS, 0)", "struct endpoint, 5000, 0)"}),
 		compile(t, [2]string{"struct endpoint, MAX_ENDPOINTS, 0)", "struct endpoint, 5000, 0)"},
 			[2]string{"enum flow_class class;", "enum flow_class class; __u64 added;"},

@@ -7,9 +7,8 @@
 // A container with more memberships gets all multicasts, as from a NIC whose filter is full.
 #define MAX_MEMBERSHIPS 1024
 
-// Of a report. Linux fills a frame of 1,500 bytes with at most 183 records or 365 sources.
-#define MAX_RECORDS 256
-#define MAX_SOURCES 512
+// Records and sources of a report. A frame of 1,500 bytes has room for 367. With more, the container gets all multicasts.
+#define MAX_ITEMS 512
 
 // is_for_members reports whether only the members of a group get the frame. All stations get 224.0.0.0/24, ff02::1, and what
 // has another MAC than that of its group (RFC 1112, RFC 2464).
@@ -71,13 +70,6 @@ __noinline int set_member(const struct membership *of, bool joins)
 	return 0;
 }
 
-static __always_inline void join_all(__u32 index)
-{
-	struct activity *activity = bpf_map_lookup_elem(&activities, &index);
-	if (activity)
-		activity->all_groups = true;
-}
-
 // A record of IGMPv3 or MLDv2. The group and the sources follow.
 struct group_record {
 	__u8 type, auxiliary_words;
@@ -85,30 +77,44 @@ struct group_record {
 };
 enum { IS_INCLUDE = 1, IS_EXCLUDE, TO_INCLUDE, TO_EXCLUDE, ALLOW_SOURCES, BLOCK_SOURCES };
 
-// set_source joins or leaves a group for the source at an offset.
-__noinline int set_source(struct __sk_buff *skb, struct membership *key, __u32 at, bool joins)
-{
-	return key && load_address(skb, at, !is_ipv4(&key->group), &key->source) && set_member(key, joins);
-}
+// report is the place in a report of IGMPv3 or MLDv2.
+struct report {
+	struct membership key;
+	struct group_record record; // with the number of sources that are left
+	__u32 at;
+};
 
-// snoop_record reads the record at an offset, and returns the offset of the next one. A container that excludes sources gets
-// all, and its kernel filters them.
-__noinline __u32 snoop_record(struct __sk_buff *skb, __u32 index, __u32 at, bool ipv6)
+// snoop_next reads the next record or source. It returns false at the end. A container that excludes sources gets all, and its
+// kernel filters them.
+__noinline bool snoop_next(struct __sk_buff *skb, const struct packet *packet, struct report *report)
 {
-	struct group_record record;
-	struct membership key = {index};
-	if (!load(skb, at, &record, sizeof record) || !load_address(skb, at + sizeof record, ipv6, &key.group))
-		return skb->len;
-	__u32 size = ipv6 ? 16 : 4, sources = bpf_ntohs(record.sources), first = at + sizeof record + size;
-	bool excludes = record.type == IS_EXCLUDE || record.type == TO_EXCLUDE;
-	if (excludes || record.type == TO_INCLUDE)
-		set_member(&key, excludes);
-	if (!excludes && sources > MAX_SOURCES)
-		join_all(index);
-	else if (!excludes)
-		for (__u32 i = 0; i < MAX_SOURCES && i < sources; i++)
-			set_source(skb, &key, first + i * size, record.type != BLOCK_SOURCES);
-	return first + sources * size + record.auxiliary_words * 4;
+	if (!packet || !report || report->at >= packet->end)
+		return false;
+	struct group_record *record = &report->record;
+	bool ipv6 = is_ipv6(packet);
+	__u32 size = ipv6 ? 16 : 4;
+	if (record->sources) {
+		if (!load_address(skb, report->at, ipv6, &report->key.source))
+			return false;
+		set_member(&report->key, record->type != BLOCK_SOURCES);
+		record->sources = bpf_htons(bpf_ntohs(record->sources) - 1);
+		report->at += size;
+	} else {
+		if (!load(skb, report->at, record, sizeof *record) || !load_address(skb, report->at + sizeof *record, ipv6, &report->key.group))
+			return false;
+		report->at += sizeof *record + size;
+		report->key.source = (struct address){};
+		bool excludes = record->type == IS_EXCLUDE || record->type == TO_EXCLUDE;
+		if (excludes || record->type == TO_INCLUDE)
+			set_member(&report->key, excludes);
+		if (excludes) {
+			report->at += bpf_ntohs(record->sources) * size;
+			record->sources = 0;
+		}
+	}
+	if (!record->sources)
+		report->at += record->auxiliary_words * 4;
+	return true;
 }
 
 // snoop records a report of a container.
@@ -117,17 +123,16 @@ __noinline int snoop(struct __sk_buff *skb, __u32 index, const struct packet *pa
 	if (!packet)
 		return 0;
 	bool ipv6 = is_ipv6(packet);
+	struct report report = {.key = {index}, .at = packet->transport + 8};
 	if (packet->type != (ipv6 ? LISTENER_REPORT_V2 : IGMP_V3_REPORT)) {
-		struct membership key = {index};
 		bool leaves = packet->type == (ipv6 ? LISTENER_DONE : IGMP_V2_LEAVE);
-		return load_address(skb, packet->transport + (ipv6 ? 8 : 4), ipv6, &key.group) && set_member(&key, !leaves);
+		return load_address(skb, packet->transport + (ipv6 ? 8 : 4), ipv6, &report.key.group) && set_member(&report.key, !leaves);
 	}
-	__u32 at = packet->transport + 8;
-	for (int i = 0; i < MAX_RECORDS; i++) {
-		if (at >= packet->end)
+	for (int i = 0; i < MAX_ITEMS; i++)
+		if (!snoop_next(skb, packet, &report))
 			return 0;
-		at = snoop_record(skb, index, at, ipv6);
-	}
-	join_all(index);
+	struct activity *activity = bpf_map_lookup_elem(&activities, &index);
+	if (activity)
+		activity->all_groups = true;
 	return 0;
 }

@@ -220,6 +220,18 @@ __noinline int copy_to(struct __sk_buff *skb, __u32 index, const struct packet *
 	return 0;
 }
 
+// The verifier follows each turn of a loop, but checks a function that is not inlined once. So two loops of 64 turns load much
+// faster than one of 4,096.
+#define BATCH 64
+
+// copy_to_batch is copy_to for the members of a parent from a number on.
+__noinline int copy_to_batch(struct __sk_buff *skb, const struct parent *parent, __u32 first, const struct packet *packet, const struct broadcast *from)
+{
+	for (__u32 i = 0; parent && i < BATCH && first + i < parent->count; i++)
+		copy_to(skb, parent->members[(first + i) % MAX_ENDPOINTS], packet, from);
+	return 0;
+}
+
 // distribute gives copies of a broadcast to the containers on a parent that it is for, and returns its resolution_target.
 static __always_inline __u32 distribute(struct __sk_buff *skb, __u32 parent, const struct packet *packet, struct broadcast *from)
 {
@@ -228,8 +240,8 @@ static __always_inline __u32 distribute(struct __sk_buff *skb, __u32 parent, con
 	from->asks = is_container(target);
 	if (from->asks)
 		copy_to(skb, target, packet, from);
-	for (__u32 i = 0; all && i < MAX_ENDPOINTS && i < all->count; i++) // the body is short, since the verifier follows each turn
-		copy_to(skb, all->members[i], packet, from);
+	for (__u32 i = 0; all && i < MAX_ENDPOINTS && i < all->count; i += BATCH)
+		copy_to_batch(skb, all, i, packet, from);
 	return target;
 }
 
