@@ -30,10 +30,10 @@ func (g *Guard) load(pins string) error {
 		return err
 	}
 	old, err := usedMaps(h, others)
-	defer old.Close()
 	if err != nil {
 		return err
 	}
+	defer old.Close()
 	unfinished, oldFlows, err := g.create(old)
 	if err != nil {
 		return err
@@ -193,7 +193,7 @@ func (g *Guard) otherLedgers() (map[ebpf.MapID]string, error) {
 }
 
 // mapsOf opens the maps that a program uses. The error wraps os.ErrNotExist if the program is gone.
-func mapsOf(id ebpf.ProgramID) (mapSet, error) {
+func mapsOf(id ebpf.ProgramID) (_ mapSet, err error) {
 	program, err := ebpf.NewProgramFromID(id)
 	if err != nil {
 		return nil, err
@@ -205,15 +205,20 @@ func mapsOf(id ebpf.ProgramID) (mapSet, error) {
 	}
 	ids, _ := info.MapIDs()
 	out := make(mapSet)
+	defer func() {
+		if err != nil {
+			out.Close()
+		}
+	}()
 	for _, id := range ids {
 		m, err := ebpf.NewMapFromID(id)
 		if err != nil {
-			return out, err
+			return nil, err
 		}
 		info, err := m.Info()
 		if err != nil {
 			m.Close()
-			return out, err
+			return nil, err
 		}
 		out[info.Name].Close() // the maps of another application may have equal names
 		out[info.Name] = m
@@ -238,7 +243,6 @@ func usedMaps(h *rtnl.Handle, others map[ebpf.MapID]string) (mapSet, error) {
 		}
 		used, err := mapsOf(ebpf.ProgramID(program))
 		if errors.Is(err, os.ErrNotExist) { // the container was deleted since
-			used.Close()
 			continue
 		}
 		if m := used[bpfMapEndpoints]; err != nil || m != nil && others[idOf(m)] == "" {

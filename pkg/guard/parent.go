@@ -111,10 +111,13 @@ func (g *Guard) checkParent(h *rtnl.Handle, parent rtnl.Link) error {
 	if err != nil || program == 0 {
 		return err
 	}
-	used, err1 := mapsOf(program)
+	used, err := mapsOf(program)
+	if err != nil {
+		return err
+	}
 	defer used.Close()
-	others, err2 := g.otherLedgers()
-	if err := errors.Join(err1, err2); err != nil || used[bpfMapEndpoints] == nil {
+	others, err := g.otherLedgers()
+	if err != nil || used[bpfMapEndpoints] == nil {
 		return err
 	}
 	other := others[idOf(used[bpfMapEndpoints])]
