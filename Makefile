@@ -8,9 +8,9 @@ MAKEFLAGS += --no-print-directory
 
 MODULE   := github.com/underlay-cni/underlay
 # plugins/networks is for Kubernetes alone, so only the container image has it.
-MAIN_PLUGINS := $(filter-out networks,$(notdir $(wildcard plugins/*)))
-PLUGINS  := $(addprefix ./plugins/,$(MAIN_PLUGINS)) ./ipam/plugin/...
-OTHERS   := ./pkg/underlayctl ./pkg/agent/underlayd
+MAIN_PLUGINS := $(filter-out networks underlay,$(notdir $(wildcard plugins/*)))
+PLUGINS  := $(addprefix ./plugins/,$(MAIN_PLUGINS)) ./plugins/underlay
+OTHERS   := ./pkg/cmd/underlayctl ./pkg/cmd/underlayd
 BIN      ?= bin
 # Build tags: TAGS=failpoint puts the failpoints of pkg/fault in.
 TAGS     ?=

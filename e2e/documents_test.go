@@ -233,7 +233,6 @@ func eachExample(t *testing.T, do func(*testing.T, string)) {
 	}
 	// networks runs on Kubernetes alone; see e2e/kubernetes.
 	readmes = slices.DeleteFunc(readmes, func(path string) bool { return filepath.Base(filepath.Dir(path)) == "networks" })
-	readmes = append(readmes, filepath.Join(root, "ipam", "plugin", "README.md"))
 	for _, path := range readmes {
 		name, _ := filepath.Rel(root, path)
 		t.Run(name, func(t *testing.T) {

@@ -8,7 +8,7 @@ import (
 )
 
 func TestBinaries(t *testing.T) {
-	plugins := []string{"underlay"}
+	var plugins []string
 	folders, err := os.ReadDir("../../plugins")
 	if err != nil {
 		t.Fatal(err)

@@ -17,9 +17,13 @@ var layers = []struct {
 		"a plugin has only its own configuration and link; what plugins share is in pkg/attachment"},
 	{"plugins/vxlan", []string{"pkg/cni", "pkg/attachment", "pkg/rtnl", "pkg/link", "pkg/vxlan", "ipam", "ipam/client"},
 		"it also creates the devices of a segment, which needs no agent"},
+	{"plugins/underlay", []string{"ipam", "ipam/client", "ipam/ledger", "pkg/cni"}, "the IPAM plugin"},
 	{"plugins/networks", []string{"pkg/agent/api", "pkg/cni", "ipam", "pkg/netns", "pkg/rtnl"},
 		"it asks the agent for the networks of a pod, executes their plugins, and sets the default route; it runs once per pod, on Kubernetes alone"},
 
+	{"pkg/cmd/underlayctl", []string{"pkg/underlayctl"}, "a main"},
+	{"pkg/cmd/underlayd", []string{"pkg/agent", "pkg/agent/api", "ipam", "ipam/block", "ipam/client", "ipam/datastore", "ipam/datastore/etcd", "ipam/datastore/kubernetes", "ipam/ledger",
+		"pkg/attachment", "pkg/guard", "pkg/link", "pkg/netns", "pkg/nftables", "pkg/rtnl", "pkg/vxlan"}, "it starts the tasks of the agent"},
 	{"pkg/agent", []string{"pkg/agent/api", "ipam", "ipam/block", "ipam/client", "ipam/datastore", "ipam/datastore/etcd", "ipam/datastore/kubernetes", "ipam/ledger", "pkg/acd",
 		"pkg/attachment", "pkg/guard", "pkg/link", "pkg/netns", "pkg/nftables", "pkg/reconciler", "pkg/routetable", "pkg/rtnl", "pkg/vxlan"},
 		"the agent claims blocks and keeps the host's network as the datastore says"},
@@ -32,7 +36,6 @@ var layers = []struct {
 
 	{"ipam", nil, "the types of the domain have no I/O"},
 	{"ipam/client", []string{"ipam", "ipam/ledger"}, "how plugins allocate"},
-	{"ipam/plugin", []string{"ipam", "ipam/client", "ipam/ledger", "pkg/cni"}, "the IPAM plugin"},
 	{"ipam/ledger", []string{"ipam", "ipam/block", "pkg/link", "pkg/netns", "pkg/rtnl"},
 		"a new ledger finds in the kernel what containers have; it implements the interface of ipam/block"},
 	{"ipam/block", []string{"ipam", "ipam/datastore"}, "the block protocol has no I/O of its own, so that tests can explore it"},
@@ -138,7 +141,7 @@ func TestLibraries(t *testing.T) {
 		{"go.etcd.io/etcd", []string{"ipam/datastore/etcd"}, "12 MB, and 16 ms at each start"},
 		{"github.com/containerd", []string{"pkg/agent/containerd"}, "garbage collection and network policies ask which containers exist"},
 		{"google.golang.org/grpc", []string{"pkg/agent/containerd", "ipam/datastore/etcd"}, "the protocol of containerd and etcd"},
-		{"github.com/prometheus", []string{"pkg/agent"}, "a process of 10 ms is not scraped"},
+		{"github.com/prometheus", []string{"pkg/agent", "pkg/cmd/underlayd"}, "a process of 10 ms is not scraped"},
 		{"net/http", []string{"pkg/agent", "ipam/datastore/kubernetes"}, "plugins speak to the agent without it"},
 		{"github.com/containernetworking/cni/libcni", []string{"plugins/networks"}, "it links net/http and OpenTelemetry, for which only a plugin that runs once per pod has time"},
 		{"github.com/google/go-containerregistry", []string{"conf/kubernetes/image"}, "a build tool writes the container image"},
@@ -189,7 +192,7 @@ func TestPluginDependencies(t *testing.T) {
 	allowed := map[string][]string{"plugins/networks": {"net/http", "crypto/tls", "go.opentelemetry.io"}}
 	programs := 0
 	for _, p := range allPackages(t) {
-		if p.Name != "main" || !under(p.folder(), "plugins") && !under(p.folder(), "ipam/plugin") {
+		if p.Name != "main" || !under(p.folder(), "plugins") {
 			continue
 		}
 		programs++

@@ -1,9 +1,9 @@
-// Command underlayctl manages the addresses and networks of underlay: see `underlayctl help`.
+// Package underlayctl has the commands of the program of that name.
 //
 // Commands about addresses and attachments read and change the ledger of this node. Those about pools, networks, blocks and nodes read
 // and change the datastore that underlayd.json names. Neither needs the agent, which only knows how peers are reached and what has
 // happened. Results go to stdout, as a table or as JSON; errors and hints go to stderr.
-package main
+package underlayctl
 
 import (
 	"context"
@@ -33,11 +33,11 @@ const (
 // commandTimeout is how long a command waits for the ledger, the datastore or the agent.
 const commandTimeout = 30 * time.Second
 
-func main() {
+// Main runs the command line of the process, and returns its exit status.
+func Main() int {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, unix.SIGTERM)
-	status := run(ctx, os.Args[1:], os.Stdout, os.Stderr)
-	stop()
-	os.Exit(status)
+	defer stop()
+	return run(ctx, os.Args[1:], os.Stdout, os.Stderr)
 }
 
 // run runs one command line, without the name of the program, and returns its exit status: 0 for success, 1 after an error or when a

@@ -1,4 +1,4 @@
-package main
+package underlayctl
 
 import (
 	"context"
@@ -35,7 +35,7 @@ func TestMain(m *testing.M) {
 			if dir := os.Getenv("STATE"); dir != "" {
 				os.Args = append(os.Args, "--data-dir="+dir, "--run-dir="+dir+"/run", "--config="+dir+"/underlayd.json")
 			}
-			main()
+			os.Exit(Main())
 		},
 	})
 }
