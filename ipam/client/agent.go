@@ -6,7 +6,9 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net"
 	"net/netip"
+	"os"
 	"path/filepath"
 	"time"
 
@@ -114,13 +116,11 @@ func (c *Client) request(ctx context.Context, q Claim) (r ClaimResult, err error
 }
 
 func (c *Client) requestOnce(ctx context.Context, q Claim) (r ClaimResult, err error) {
-	// Not package net: starting its poller takes longer than the request.
-	fd, err := c.dial(ctx)
+	s, err := c.dial(ctx)
 	if err != nil {
 		return r, err
 	}
-	defer unix.Close(fd)
-	s := socket(fd)
+	defer s.Close()
 	if err := json.NewEncoder(s).Encode(q); err != nil {
 		return r, noAgentError(err)
 	}
@@ -134,25 +134,17 @@ func (c *Client) requestOnce(ctx context.Context, q Claim) (r ClaimResult, err e
 }
 
 // dial connects to the agent. No call on the socket lasts longer than ctx, which has a deadline.
-func (c *Client) dial(ctx context.Context) (int, error) {
+func (c *Client) dial(ctx context.Context) (net.Conn, error) {
 	end, _ := ctx.Deadline()
 	for {
-		fd, err := unix.Socket(unix.AF_UNIX, unix.SOCK_STREAM|unix.SOCK_CLOEXEC, 0)
-		if err != nil {
-			return -1, fmt.Errorf("connect to the agent: %w", err)
-		}
-		left := unix.NsecToTimeval(max(time.Until(end), time.Millisecond).Nanoseconds())
-		err = errors.Join(unix.SetsockoptTimeval(fd, unix.SOL_SOCKET, unix.SO_RCVTIMEO, &left), unix.SetsockoptTimeval(fd, unix.SOL_SOCKET, unix.SO_SNDTIMEO, &left))
+		s, err := net.Dial("unix", filepath.Join(c.runDir, ClaimSocket))
 		if err == nil {
-			err = unix.Connect(fd, &unix.SockaddrUnix{Name: filepath.Join(c.runDir, ClaimSocket)})
+			_ = s.SetDeadline(end) // fails only after Close
+			return s, nil
 		}
-		if err == nil {
-			return fd, nil
-		}
-		unix.Close(fd)
 		select {
 		case <-ctx.Done():
-			return -1, noAgentError(err)
+			return nil, noAgentError(err)
 		case <-time.After(dialInterval):
 		}
 	}
@@ -163,7 +155,7 @@ const agentHint = "see: systemctl status underlayd, or on Kubernetes: kubectl ge
 
 // noAgentError is returned if the agent does not listen or answer.
 func noAgentError(err error) error {
-	if errors.Is(err, unix.EAGAIN) { // the time limit of the socket
+	if errors.Is(err, os.ErrDeadlineExceeded) || errors.Is(err, unix.EAGAIN) { // EAGAIN: its backlog is full
 		return errors.New("the agent of this node did not answer in time; see: underlayctl status")
 	}
 	return fmt.Errorf("no agent answers on this node: %w; %s", err, agentHint)
@@ -171,39 +163,13 @@ func noAgentError(err error) error {
 
 // Notify notifies the agent, if one runs, that the ledger has changed.
 func (c *Client) Notify() {
-	fd, err := unix.Socket(unix.AF_UNIX, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC|unix.SOCK_NONBLOCK, 0)
+	s, err := net.Dial("unixgram", filepath.Join(c.runDir, NotifySocket))
 	if err != nil {
 		return
 	}
-	defer unix.Close(fd)
-	_ = unix.Sendto(fd, nil, 0, &unix.SockaddrUnix{Name: filepath.Join(c.runDir, NotifySocket)})
-}
-
-// socket is a connected stream socket with time-outs.
-type socket int
-
-func (s socket) Read(p []byte) (int, error) {
-	for {
-		n, err := unix.Read(int(s), p)
-		switch {
-		case errors.Is(err, unix.EINTR):
-			continue
-		case err != nil:
-			return 0, err
-		case n == 0:
-			return 0, io.EOF
-		}
-		return n, nil
+	defer s.Close()
+	// One attempt, without waiting: a full queue already has notifications for the agent.
+	if raw, err := s.(*net.UnixConn).SyscallConn(); err == nil {
+		_ = raw.Control(func(fd uintptr) { _, _ = unix.Write(int(fd), nil) })
 	}
-}
-
-func (s socket) Write(p []byte) (n int, err error) {
-	for n < len(p) {
-		k, err := unix.SendmsgN(int(s), p[n:], nil, nil, unix.MSG_NOSIGNAL)
-		if err != nil && !errors.Is(err, unix.EINTR) {
-			return n, err
-		}
-		n += max(k, 0)
-	}
-	return n, nil
 }
