@@ -90,7 +90,7 @@ func (c *Client) WaitNetwork(ctx context.Context, name string, masquerade bool) 
 		case networks == nil:
 			reason = "no agent has run on this node since it started; " + agentHint
 		case !known:
-			reason = `the agent does not serve it; see: underlayctl network list, and "networks" in underlayd.json`
+			reason = "the agent does not serve it; see: underlayctl network list"
 		case reason == "":
 			reason = "the agent has not finished"
 		}

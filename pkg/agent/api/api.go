@@ -2,12 +2,11 @@
 // endpoints of segments are reached, what has happened, and its metrics. The ledger and the datastore are read and changed without
 // the agent.
 //
-// The agent serves it on the unix socket api.sock in its run directory and, if configured, over TLS; openapi.yaml describes it.
+// The agent serves it on the unix socket api.sock in its run directory and, if configured, over TLS.
 package api
 
 import (
 	"cmp"
-	_ "embed"
 	"net/netip"
 	"time"
 
@@ -16,11 +15,6 @@ import (
 
 // SocketName is that of the socket in the run directory.
 const SocketName = "api.sock"
-
-// OpenAPI is the description that the agent serves at /v1/openapi.yaml.
-//
-//go:embed openapi.yaml
-var OpenAPI []byte
 
 // Status is the document of /v1/status.
 type Status struct {

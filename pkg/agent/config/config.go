@@ -41,9 +41,8 @@ type Config struct {
 	Containerd string
 	// Dir has underlayd.json. Relative paths of passwords begin from it.
 	Dir string
-	// Interfaces, Networks and AcceptForwarded are those of routing.Config.
+	// Interfaces and AcceptForwarded are those of routing.Config.
 	Interfaces      map[string]Interface
-	Networks        []string
 	AcceptForwarded bool
 	// CNIConfDir has the network configurations of Kubernetes pods. If it is set, the agent chains the plugin underlay-networks after the
 	// primary network of the pods.
@@ -66,7 +65,6 @@ type document struct {
 	Datastore       json.RawMessage            `json:"datastore"`
 	Containerd      string                     `json:"containerd"`
 	Interfaces      map[string]json.RawMessage `json:"interfaces"`
-	Networks        []string                   `json:"networks"`
 	AcceptForwarded bool                       `json:"acceptForwarded"`
 	CNIConfDir      string                     `json:"cniConfDir"`
 	PrimaryNetwork  string                     `json:"primaryNetwork"`
@@ -96,7 +94,7 @@ func load(text []byte, dir string) (c Config, err error) {
 	if err := ipam.DecodeStrict(text, "", &d); err != nil {
 		return c, err
 	}
-	c = Config{Containerd: d.Containerd, Networks: d.Networks, AcceptForwarded: d.AcceptForwarded, CNIConfDir: d.CNIConfDir,
+	c = Config{Containerd: d.Containerd, AcceptForwarded: d.AcceptForwarded, CNIConfDir: d.CNIConfDir,
 		PrimaryNetwork: d.PrimaryNetwork, Dir: dir}
 	if c.Hostname, err = os.Hostname(); err != nil {
 		return c, err
@@ -120,11 +118,6 @@ func load(text []byte, dir string) (c Config, err error) {
 	}
 	if c.BGP, err = loadBGP(d.BGP, dir); err != nil {
 		return c, err
-	}
-	for i, n := range c.Networks {
-		if err := ipam.ValidateName(fmt.Sprintf("networks[%d]", i), n); err != nil {
-			return c, err
-		}
 	}
 	if c.Containerd != "" && !filepath.IsAbs(c.Containerd) {
 		return c, ipam.FieldErrorf("containerd", "%q is not an absolute path", c.Containerd)

@@ -48,11 +48,11 @@ func TestLoad(t *testing.T) {
 		{`{"node":"n1","api":{"listen":"[2001:db8::1]:9141","tls":{"caFile":"ca","certFile":"/c","keyFile":"k"}}}`, with(func(c *Config) {
 			c.APIListen, c.APITLS = netip.MustParseAddrPort("[2001:db8::1]:9141"), TLS{CAFile: "/conf/ca", CertFile: "/c", KeyFile: "/conf/k"}
 		})},
-		{`{"node":"n1","containerd":"/c.sock","networks":["pods"],"acceptForwarded":true,"datastore":{"kubernetes":{}}}`, with(func(c *Config) {
-			c.Containerd, c.Networks, c.AcceptForwarded, c.Datastore = "/c.sock", []string{"pods"}, true, &Datastore{Kubernetes: &kubernetes.Config{Namespace: "underlay"}}
+		{`{"node":"n1","containerd":"/c.sock","acceptForwarded":true,"datastore":{"kubernetes":{}}}`, with(func(c *Config) {
+			c.Containerd, c.AcceptForwarded, c.Datastore = "/c.sock", true, &Datastore{Kubernetes: &kubernetes.Config{Namespace: "underlay"}}
 		})},
 		{`{"node":"n1","metricsListen":"0.0.0.0:9142"}`, with(func(c *Config) { c.MetricsListen = netip.MustParseAddrPort("0.0.0.0:9142") })},
-		{`{"node":"n1","containerd":"","networks":[]}`, with(func(c *Config) { c.Networks = []string{} })},
+		{`{"node":"n1","containerd":""}`, with(func(*Config) {})},
 		{`{"node":"n1","interfaces":{"lan":{"name":"eth1"},"wan":{"match":"eth[12]"},"up":{"reaches":"::ffff:192.0.2.1"}}}`, with(func(c *Config) {
 			c.Interfaces = map[string]Interface{"lan": {Name: "eth1"}, "wan": {Match: regexp.MustCompile("^(?:eth[12])$")}, "up": {Reaches: netip.MustParseAddr("192.0.2.1")}}
 		})},
@@ -105,7 +105,7 @@ func TestLoadErrors(t *testing.T) {
 		{`{"runDir":"r"}`, `runDir: "r" is not an absolute path`},
 		{`{"node":"a/b"}`, "node: "},
 		{`{"acceptForwarded":true}`, "acceptForwarded: needs datastore"},
-		{`{"networks":["pods",""]}`, "networks[1]: "},
+		{`{"networks":["pods"]}`, "networks: unknown key"},
 		{`{"containerd":"c.sock"}`, `containerd: "c.sock" is not an absolute path`},
 		{`{"api":{"listen":"192.0.2.1:9141"}}`, `api.listen: needs "tls" beside it`},
 		{`{"api":{"listen":"192.0.2.1:9141","tls":{"caFile":"ca","certFile":"c"}}}`, "api.tls: needs caFile, certFile and keyFile"},

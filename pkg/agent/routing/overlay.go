@@ -44,10 +44,10 @@ func (p *planner) addOverlay(n Network) {
 }
 
 // VXLANSources returns the inner source addresses of packets that nodes themselves send over VXLAN, each with the addresses of its node.
-// follow has the names of the networks that this node routes; nil means all. complete is false until the cache has all blocks.
-func VXLANSources(c *datastore.Cache, follow []string) (out map[netip.Addr][]netip.Addr, complete bool) {
+// complete is false until the cache has all blocks.
+func VXLANSources(c *datastore.Cache) (out map[netip.Addr][]netip.Addr, complete bool) {
 	synced := c.Status().Synced
-	s := newSnapshot(c, "", follow)
+	s := newSnapshot(c, "")
 	out = make(map[netip.Addr][]netip.Addr)
 	for _, n := range s.Networks {
 		for _, b := range n.Blocks {

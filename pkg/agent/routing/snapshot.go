@@ -41,8 +41,8 @@ type Block struct {
 	Node datastore.NodeID
 }
 
-// newSnapshot reads the cache for a node. follow has the names of the networks to route; nil means all.
-func newSnapshot(c *datastore.Cache, self datastore.NodeID, follow []string) *Snapshot {
+// newSnapshot reads the cache for a node.
+func newSnapshot(c *datastore.Cache, self datastore.NodeID) *Snapshot {
 	s := &Snapshot{Self: self, Nodes: make(map[datastore.NodeID]datastore.Node), Invalid: c.Status().Invalid}
 	for _, n := range c.Nodes() {
 		s.Nodes[datastore.NodeID(n.Name)] = n
@@ -55,7 +55,7 @@ func newSnapshot(c *datastore.Cache, self datastore.NodeID, follow []string) *Sn
 			out.readSubnets(pools[i])
 			s.WithServices = append(s.WithServices, out)
 		}
-		if !n.IsRouted() || follow != nil && !slices.Contains(follow, n.Name) {
+		if !n.IsRouted() {
 			continue
 		}
 		out := Network{Network: n, Reason: reasons[n.Name]}
@@ -94,15 +94,6 @@ func (n *Network) readPool(c *datastore.Cache, p datastore.Pool) {
 		}
 	}
 	slices.SortFunc(n.Blocks, func(a, b Block) int { return a.CIDR.Compare(b.CIDR) })
-}
-
-// Network returns the network of a name, if this node routes it.
-func (s *Snapshot) Network(name string) (Network, bool) {
-	i := slices.IndexFunc(s.Networks, func(n Network) bool { return n.Name == name })
-	if i < 0 {
-		return Network{}, false
-	}
-	return s.Networks[i], true
 }
 
 // PoolOf returns the UID of the pool that a subnet is in, "" for none, and whether this node holds a block there.

@@ -47,7 +47,7 @@ func (t *Task) sync(ctx context.Context) (next time.Duration) {
 		fail(err)
 	}
 	if t.Cache.Status().Synced {
-		now.snapshot = newSnapshot(t.Cache, t.Node, t.Networks)
+		now.snapshot = newSnapshot(t.Cache, t.Node)
 		t.selectBlocks(now.snapshot)
 	}
 	if now.hostRead {
@@ -380,11 +380,6 @@ func (t *Task) problems(now status) (out []string) {
 	for _, n := range now.snapshot.Networks {
 		if n.Reason != "" {
 			add("network %q: %s", n.Name, n.Reason)
-		}
-	}
-	for _, name := range t.Networks {
-		if _, known := now.snapshot.Network(name); !known {
-			add(`"networks" in underlayd.json has %q, which is not in the datastore`, name)
 		}
 	}
 	if n := len(now.snapshot.Invalid); n > 0 {

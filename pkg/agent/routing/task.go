@@ -72,8 +72,6 @@ type Config struct {
 	// NodeIPs returns the addresses of the Kubernetes Node; known is false until it was read. Without Interfaces, peers reach this node at the
 	// interfaces that have them: the default route may lead to a network where all nodes have the same address, as in VirtualBox. Nil without Kubernetes.
 	NodeIPs func() (ips []netip.Addr, known bool)
-	// Networks that are routed; nil means all.
-	Networks []string
 	// AcceptForwarded adds rules to chains of others that would drop forwarded packets of containers.
 	AcceptForwarded bool
 }

@@ -234,8 +234,8 @@ func TestSnapshot(t *testing.T) {
 		stop := testutil.RunTasks(t, &member{Cache: cache})
 		defer stop()
 		synctest.Wait()
-		s := newSnapshot(cache, "n1", nil)
-		if _, complete := VXLANSources(cache, nil); complete || !s.Incomplete {
+		s := newSnapshot(cache, "n1")
+		if _, complete := VXLANSources(cache); complete || !s.Incomplete {
 			t.Error("complete before blocks were listed")
 		}
 		c.claim("far", "10.6.0.64/26", "n2")
@@ -247,11 +247,11 @@ func TestSnapshot(t *testing.T) {
 			}
 			return out
 		}
-		s = newSnapshot(cache, "n1", []string{"pods", "seg", "nosuch"})
-		if diff := cmp.Diff([]string{"pods [10.5.0.0/16] [{10.5.0.0/26 n1} {10.5.0.64/26 n2}]"}, describe(s)); diff != "" || s.Incomplete || len(s.Nodes) != 1 {
+		s = newSnapshot(cache, "n1")
+		if diff := cmp.Diff([]string{"far [10.6.0.0/16] [{10.6.0.64/26 n2}]", "pods [10.5.0.0/16] [{10.5.0.0/26 n1} {10.5.0.64/26 n2}]"}, describe(s)); diff != "" || s.Incomplete || len(s.Nodes) != 1 {
 			t.Errorf("incomplete %v, %d nodes (-want +got):\n%s", s.Incomplete, len(s.Nodes), diff)
 		}
-		if diff := cmp.Diff("map[10.6.0.65:[192.0.2.2]] true", fmt.Sprint(VXLANSources(cache, nil))); diff != "" {
+		if diff := cmp.Diff("map[10.6.0.65:[192.0.2.2]] true", fmt.Sprint(VXLANSources(cache))); diff != "" {
 			t.Errorf("sources over VXLAN (-want +got):\n%s", diff)
 		}
 		for subnet, want := range map[string]string{"10.5.0.1/26": "pool true", "10.5.0.65/26": "pool false", "10.9.0.1/26": "none false"} {

@@ -134,7 +134,6 @@ func TestAPI(t *testing.T) {
 	for path, want := range map[string]string{
 		"/healthz":             "200 ok",
 		"/readyz":              `503 {`,
-		"/v1/openapi.yaml":     "200 openapi: ",
 		"/v1/events?after=x":   `400 {"error":"after: \"x\" is not a sequence number"}`,
 		"/v1/events?follow=no": `400 {"error":"follow: \"no\" is neither true nor false"}`,
 		"/v1/nosuch":           "404 ",

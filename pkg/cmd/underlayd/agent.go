@@ -91,7 +91,7 @@ func newAgent(c config.Config, log *slog.Logger) (*agent, error) {
 	}
 	serve := server.APIConfig{Config: c, Version: version(), Ledger: l, Pending: a.pending, Log: log, Registry: metrics, Events: events}
 	routes := routing.Config{Node: c.Node, Hostname: c.Hostname, Ledger: l, Log: log, Changed: plugins.Subscribe(), Registry: metrics,
-		Interfaces: c.Interfaces, Networks: c.Networks, AcceptForwarded: c.AcceptForwarded}
+		Interfaces: c.Interfaces, AcceptForwarded: c.AcceptForwarded}
 	if c.Datastore != nil {
 		if err := a.joinCluster(routes, &serve, &policies); err != nil {
 			return nil, err
@@ -172,7 +172,7 @@ func (a *agent) joinCluster(conf routing.Config, serve *server.APIConfig, polici
 	}
 	a.plugins.SetClaimer(withEvents(member))
 	conf.Cluster, conf.Cache = member, cache
-	policies.Sources = func() (map[netip.Addr][]netip.Addr, bool) { return routing.VXLANSources(cache, a.Networks) }
+	policies.Sources = func() (map[netip.Addr][]netip.Addr, bool) { return routing.VXLANSources(cache) }
 	policies.SourcesChanged = cache.Subscribe()
 	segments := routing.NewSegments(conf)
 	conf.Changed = a.plugins.Subscribe() // each task needs its own

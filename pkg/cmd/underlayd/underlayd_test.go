@@ -47,7 +47,7 @@ func TestArguments(t *testing.T) {
 		{[]string{"start"}, 2, `unknown argument "start"`},
 		{[]string{"--check", "--config", write("good.json", api("n1.key"))}, 0, ""},
 		{[]string{"--check", "--config", write("key.json", api("n2.key"))}, 2, "key.json: api.tls.certFile: "},
-		{[]string{"--check", "--config", write("type.json", `{"networks":7}`)}, 2, "type.json: networks: has a number"},
+		{[]string{"--check", "--config", write("type.json", `{"node":7}`)}, 2, "type.json: node: has a number"},
 		{[]string{"--config", "/nosuch/file"}, 2, "/nosuch/file"},
 	} {
 		var out bytes.Buffer
