@@ -36,8 +36,8 @@ SBINDIR ?= /usr/local/sbin
 UNITDIR ?= /usr/local/lib/systemd/system
 
 # The unit starts the agent where that was installed: $(call unit,UNITDIR,SBINDIR).
-unit = install -D -m 0644 -t "$(1)" conf/systemd/underlayd.service && sed -i 's|/usr/local/sbin/|$(2)/|' "$(1)/underlayd.service" && \
-	install -D -m 0644 -t "$(1)/../network" conf/systemd/05-underlay.network
+unit = install -D -m 0644 -t "$(1)" conf/packaging/systemd/underlayd.service && sed -i 's|/usr/local/sbin/|$(2)/|' "$(1)/underlayd.service" && \
+	install -D -m 0644 -t "$(1)/../network" conf/packaging/systemd/05-underlay.network
 
 section = printf '\n== %s ==\n' "$(1)"
 
@@ -163,25 +163,26 @@ deb: current ## a Debian package in bin/ (GOARCH=arm64, VERSION=1.2.3)
 	install -D -m 0755 $(BIN)/underlayd "$$stage/usr/sbin/underlayd"
 	$(call unit,$$stage/usr/lib/systemd/system,/usr/sbin)
 	doc=$$stage/usr/share/doc/underlay
-	install -D -m 0644 conf/debian/copyright "$$doc/copyright"
+	install -D -m 0644 conf/packaging/debian/copyright "$$doc/copyright"
 	gzip -9nc $(BIN)/THIRD-PARTY-LICENSES > "$$doc/THIRD-PARTY-LICENSES.gz"
 	install -m 0644 README.md "$$doc/"
-	cp -rL --no-preserve=mode,ownership conf "$$doc/examples"
-	rm -r "$$doc/examples/debian" "$$doc/examples/systemd" "$$doc/examples/kubernetes/image"
-	# What the documents link to and the package has not is in the repository.
-	find "$$doc" -name '*.md' -exec sed -i -E -e 's#(\]\(| )conf/#\1examples/#g' \
+	cp -rL --no-preserve=mode,ownership conf/docs conf/examples conf/kubernetes "$$doc/"
+	rm -r "$$doc/kubernetes/image"
+	# The package has no folder conf. What the documents link to and the package has not is in the repository.
+	find "$$doc" -name '*.md' -exec sed -i -E -e 's#(\]\(| )conf/#\1#g' -e 's#\]\(\.\./((\.\./)+README\.md)#](\1#g' \
 		-e 's#\]\((\.\./)*((ipam|plugins|pkg|e2e)/|CONTRIBUTING|SECURITY)#](https://$(MODULE)/blob/main/\2#g' {} +
-	grep -rlE '"type": *"($(subst $() ,|,$(MAIN_PLUGINS)))"' "$$doc/examples" |
+	# The type of a network between nodes is not the name of a plugin.
+	find "$$doc/examples" "$$doc/docs/reference" -type f ! -name 'network*.json*' |
 		xargs sed -i -E 's/("type": *")($(subst $() ,|,$(MAIN_PLUGINS)))"/\1underlay-\2"/g'
 	export SOURCE_DATE_EPOCH=$${SOURCE_DATE_EPOCH:-$$($(GIT) log -1 --format=%ct 2>/dev/null || date +%s)}
 	printf 'underlay (%s) unstable; urgency=medium\n\n  * The changes are in the history of the source.\n\n -- %s  %s\n' \
 		'$(VERSION)' '$(MAINTAINER)' "$$(LC_ALL=C date -Rud "@$$SOURCE_DATE_EPOCH")" | gzip -9n > "$$doc/changelog.gz"
 	install -d "$$stage/DEBIAN"
-	install -m 0755 conf/debian/postinst conf/debian/prerm conf/debian/postrm "$$stage/DEBIAN/"
+	install -m 0755 conf/packaging/debian/postinst conf/packaging/debian/prerm conf/packaging/debian/postrm "$$stage/DEBIAN/"
 	(cd "$$stage" && find usr -type f -print0 | LC_ALL=C sort -z | xargs -0 md5sum > DEBIAN/md5sums)
 	size=$$(find "$$stage/usr" -type f -printf '%s\n' | awk '{ bytes += $$1 } END { print int(bytes / 1024) }')
 	sed -e 's|@VERSION@|$(VERSION)|' -e 's|@MAINTAINER@|$(MAINTAINER)|' -e "s|@ARCHITECTURE@|$$architecture|" \
-		-e "s|@SIZE@|$$size|" conf/debian/control > "$$stage/DEBIAN/control"
+		-e "s|@SIZE@|$$size|" conf/packaging/debian/control > "$$stage/DEBIAN/control"
 	package=$(DESTDIR)$(if $(DESTDIR),/,$(BIN)/)underlay_$(VERSION)_$$architecture.deb
 	dpkg-deb --root-owner-group -Zzstd --build "$$stage" "$$package" >/dev/null
 	echo "built $$package"

@@ -163,7 +163,7 @@ func TestUnitStartsAgent(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	unit, err1 := os.ReadFile(filepath.Join(root, "conf/systemd/underlayd.service"))
+	unit, err1 := os.ReadFile(filepath.Join(root, "conf/packaging/systemd/underlayd.service"))
 	makefile, err2 := os.ReadFile(filepath.Join(root, "Makefile"))
 	if err := errors.Join(err1, err2); err != nil {
 		t.Fatal(err)

@@ -17,7 +17,7 @@ import (
 	"github.com/underlay-cni/underlay/ipam/datastore"
 )
 
-// racks is a cluster in two racks, with the pool and the network of conf/bgp:
+// racks is a cluster in two racks, with the pool and the network of conf/examples/bgp:
 //
 //	h1, h2 -- r1 (BIRD, AS 65001) -- r2 (FRR, AS 65002) -- h3, h4
 //
@@ -206,10 +206,10 @@ func startFRR(t *testing.T, h *lab.Host, conf string) (bgpd *routingDaemon) {
 	return startDaemon(t, h, append([]string{"/usr/lib/frr/bgpd", "--pid_file", dir + "/bgpd.pid", "--config_file", dir + "/conf"}, common...)...)
 }
 
-// readConf returns a file below conf.
+// readConf returns a file below conf/examples.
 func readConf(t *testing.T, name string) string {
 	t.Helper()
-	text, err := os.ReadFile(filepath.Join("..", "conf", name))
+	text, err := os.ReadFile(filepath.Join("..", "conf", "examples", name))
 	if err != nil {
 		t.Fatal(err)
 	}

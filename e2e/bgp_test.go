@@ -37,7 +37,7 @@ func (m *member) announce(program string) {
 }
 
 // TestBGPDaemons: containers in two racks reach each other, after BIRD or FRR of each host
-// has announced its blocks by the samples of conf/bgp.
+// has announced its blocks by the samples of conf/examples/bgp.
 func TestBGPDaemons(t *testing.T) {
 	t.Parallel()
 	r := newRacks(t)

@@ -23,7 +23,7 @@ import (
 	"github.com/underlay-cni/underlay/ipam/ledger"
 )
 
-// Error codes of the CNI specification and of this project, as the READMEs list them.
+// Error codes of the CNI specification and of this project, as the reference pages of the plugins list them.
 const (
 	codeVersion     = 1
 	codeUnsupported = 2

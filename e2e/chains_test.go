@@ -170,7 +170,7 @@ func bySource(t *testing.T, _ *scene, a *attachment) error {
 }
 
 // exceptions are the chains that do not work, by leader and follower, with the expected
-// error. The README of the samples explains the reasons.
+// error. conf/docs/guides/chains.md explains the reasons.
 var exceptions = map[string]map[string]exception{
 	"macvlan":                 apartFromHost("from h1"),
 	"macvlan with hostAccess": apartFromHost("from h2"),
@@ -211,9 +211,9 @@ func expected(l leader, f follower) exception {
 	return exception{outcome: kept}
 }
 
-// TestChainsTold: the README's table has the results that the tests expect.
+// TestChainsTold: the guide's table has the results that the tests expect.
 func TestChainsTold(t *testing.T) {
-	text, err := os.ReadFile(filepath.Join("..", "conf", "chains", "README.md"))
+	text, err := os.ReadFile(filepath.Join("..", "conf", "docs", "guides", "chains.md"))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -233,7 +233,7 @@ func TestChainsTold(t *testing.T) {
 	slices.Sort(want)
 	slices.Sort(got)
 	if diff := cmp.Diff(want, got); diff != "" {
-		t.Errorf("table of the README (-want +got):\n%s", diff)
+		t.Errorf("table of chains.md (-want +got):\n%s", diff)
 	}
 }
 

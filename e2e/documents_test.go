@@ -64,7 +64,7 @@ func eachSample(t *testing.T, do func(*testing.T, string)) {
 			return err
 		}
 		if d.IsDir() {
-			if d.Name() == "kubernetes" { // see e2e/kubernetes
+			if d.Name() == "kubernetes" || d.Name() == "packaging" { // see e2e/kubernetes, e2e/repo and TestUnit
 				return filepath.SkipDir
 			}
 			return nil
@@ -73,7 +73,7 @@ func eachSample(t *testing.T, do func(*testing.T, string)) {
 		switch {
 		case slices.Contains([]string{"underlayd.jsonc", "pool.jsonc", "network.jsonc"}, d.Name()): // see TestReference
 			return nil
-		case filepath.Ext(path) == ".md", slices.Contains([]string{"prometheus", "debian", "bgp", "systemd"}, folder): // see e2e/documents, e2e/repo, TestOperations, TestBGPDaemons, TestUnit
+		case filepath.Ext(path) == ".md", slices.Contains([]string{"prometheus", "bgp"}, folder): // see e2e/documents, TestOperations, TestBGPDaemons
 			return nil
 		case filepath.Ext(path) == ".json", folder == "policies": // see TestSampleObjects and TestPolicyFiles
 			return nil
@@ -119,7 +119,7 @@ func TestTenants(t *testing.T) {
 		{"red", "macvlan", own100, "192.0.2.100/24"},
 		{"blue", "ipvlan", ownVLAN + "200", "198.51.100.100/24"},
 	} {
-		conf := readSample(t, filepath.Join(root, "conf", "tenants", tenant.name+".conflist"))
+		conf := readSample(t, filepath.Join(root, "conf", "examples", "tenants", tenant.name+".conflist"))
 		box, rt := container(t, h, tenant.name)
 		if _, err := calls.Add(t.Context(), conf, rt); err != nil {
 			t.Fatal(err)
@@ -213,7 +213,7 @@ func eachWritten(t *testing.T, do func(*testing.T, string)) {
 
 var jsonBlock = regexp.MustCompile("(?s)```json\n(.*?)```")
 
-// TestReadmeExamples runs the JSON examples of the plugins' READMEs like TestSamples.
+// TestReadmeExamples runs the JSON examples of the plugins' reference pages like TestSamples.
 func TestReadmeExamples(t *testing.T) { eachExample(t, wantGood) }
 
 func TestReadmeExamplesOfGuest(t *testing.T) {
@@ -227,14 +227,16 @@ func eachExample(t *testing.T, do func(*testing.T, string)) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	readmes, err := filepath.Glob(filepath.Join(root, "plugins", "*", "README.md"))
+	plugins, err := os.ReadDir(filepath.Join(root, "plugins"))
 	if err != nil {
 		t.Fatal(err)
 	}
-	// networks runs on Kubernetes alone; see e2e/kubernetes.
-	readmes = slices.DeleteFunc(readmes, func(path string) bool { return filepath.Base(filepath.Dir(path)) == "networks" })
-	for _, path := range readmes {
-		name, _ := filepath.Rel(root, path)
+	for _, plugin := range plugins {
+		if plugin.Name() == "networks" { // runs on Kubernetes alone; see e2e/kubernetes
+			continue
+		}
+		name := "conf/docs/reference/" + plugin.Name() + ".md"
+		path := filepath.Join(root, name)
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			data, err := os.ReadFile(path)
@@ -285,7 +287,7 @@ func sampleHost(t *testing.T, conf string) *lab.Host {
 		t.Fatal(err)
 	}
 	for _, object := range []string{"cluster/pool", "vxlan/pool", "vxlan/pool-segment", "vxlan/network", "vxlan/network-segment"} {
-		text, err := os.ReadFile(filepath.Join(root, "conf", object+".json"))
+		text, err := os.ReadFile(filepath.Join(root, "conf", "examples", object+".json"))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -337,7 +339,7 @@ func runConf(t *testing.T, host *lab.Host, conf string) {
 
 // TestSampleObjects loads the pools and networks of the samples.
 func TestSampleObjects(t *testing.T) {
-	files, err := filepath.Glob(filepath.Join("..", "conf", "*", "*.json"))
+	files, err := filepath.Glob(filepath.Join("..", "conf", "examples", "*", "*.json"))
 	files = slices.DeleteFunc(files, func(path string) bool { return filepath.Base(path) == "dashboard.json" }) // of Grafana
 	if err != nil || len(files) < 6 {
 		t.Fatalf("%v, %v", files, err)
@@ -377,7 +379,7 @@ func TestReference(t *testing.T) {
 		"pool":    {[]string{"ipam/datastore/pool.go"}, func(text []byte) error { _, err := datastore.LoadPool(text); return err }},
 		"network": {[]string{"ipam/datastore/network.go"}, func(text []byte) error { _, err := datastore.LoadNetwork(text); return err }},
 	} {
-		text, err := os.ReadFile(filepath.Join("..", "conf", "reference", name+".jsonc"))
+		text, err := os.ReadFile(filepath.Join("..", "conf", "docs", "reference", name+".jsonc"))
 		if err != nil {
 			t.Fatal(err)
 		}

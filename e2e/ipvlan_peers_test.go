@@ -14,7 +14,7 @@ import (
 func TestPeersBehindIpvlan(t *testing.T) {
 	t.Parallel()
 	testutil.Require(t, "ipvlan")
-	sample := readSample(t, filepath.Join("..", "conf", "ipvlan", "peers.conflist"))
+	sample := readSample(t, filepath.Join("..", "conf", "examples", "ipvlan", "peers.conflist"))
 	c := newPeers(t, 2)
 	h1, h2 := c.hosts[0], c.hosts[1]
 	for _, mode := range []string{"l3", "l3s"} {

@@ -20,7 +20,7 @@ import (
 // code block.
 func guide(t *testing.T) map[string][][]string {
 	t.Helper()
-	text, err := os.ReadFile(filepath.Join("..", "conf", "operations", "README.md"))
+	text, err := os.ReadFile(filepath.Join("..", "conf", "docs", "operations", "maintenance.md"))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -149,7 +149,7 @@ func TestOperations(t *testing.T) {
 // Prometheus sample, with the guide's certificates and configuration.
 func (o *operator) scraped(commands []string) {
 	o.t.Helper()
-	text, err := os.ReadFile(filepath.Join("..", "conf", "operations", "README.md"))
+	text, err := os.ReadFile(filepath.Join("..", "conf", "docs", "operations", "maintenance.md"))
 	if err != nil {
 		o.t.Fatal(err)
 	}
@@ -171,7 +171,7 @@ func (o *operator) scraped(commands []string) {
 		o.t.Errorf("metrics over the network: %s", output)
 	}
 
-	if text, err = os.ReadFile(filepath.Join("..", "conf", "prometheus", "scrape.yaml")); err != nil {
+	if text, err = os.ReadFile(filepath.Join("..", "conf", "examples", "prometheus", "scrape.yaml")); err != nil {
 		o.t.Fatal(err)
 	}
 	var file struct {
@@ -217,7 +217,7 @@ var (
 // those of an agent that speaks it.
 func wantAlerts(t *testing.T, metrics string, bgp bool) {
 	t.Helper()
-	text, err := os.ReadFile(filepath.Join("..", "conf", "prometheus", "alerts.yaml"))
+	text, err := os.ReadFile(filepath.Join("..", "conf", "examples", "prometheus", "alerts.yaml"))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -269,7 +269,7 @@ func wantAlerts(t *testing.T, metrics string, bgp bool) {
 // wantDashboard checks that the metrics of the dashboard exist.
 func wantDashboard(t *testing.T, metrics string) {
 	t.Helper()
-	text, err := os.ReadFile(filepath.Join("..", "conf", "prometheus", "dashboard.json"))
+	text, err := os.ReadFile(filepath.Join("..", "conf", "examples", "prometheus", "dashboard.json"))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -56,7 +56,7 @@ func (p *policyHost) run(name, app string) station {
 
 func (p *policyHost) writeSample() {
 	p.t.Helper()
-	text, err := os.ReadFile("../conf/policies/database.yaml")
+	text, err := os.ReadFile("../conf/examples/policies/database.yaml")
 	wantOK(p.t, "sample", err)
 	p.sample = strings.Replace(string(text), "metadata:\n", "metadata:\n  namespace: "+p.c.namespace()+"\n", 1)
 	wantOK(p.t, "folder", os.MkdirAll(filepath.Dir(p.file), 0o755))

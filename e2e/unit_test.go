@@ -17,7 +17,7 @@ import (
 // no directive that hides namespaces or devices from the agent.
 func TestUnit(t *testing.T) {
 	t.Parallel()
-	text, err := os.ReadFile(filepath.Join("..", "conf", "systemd", "underlayd.service"))
+	text, err := os.ReadFile(filepath.Join("..", "conf", "packaging", "systemd", "underlayd.service"))
 	if err != nil {
 		t.Fatal(err)
 	}

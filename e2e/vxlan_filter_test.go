@@ -11,7 +11,7 @@ import (
 
 // TestSegmentFiltered: with br_netfilter, which Docker and Kubernetes load, the host's
 // rules also apply to bridged frames. A policy that drops forwarded packets then
-// interrupts a segment at the host, and the README's commands fix that.
+// interrupts a segment at the host, and the commands of troubleshooting.md fix that.
 func TestSegmentFiltered(t *testing.T) {
 	t.Parallel()
 	b := newBed(t)
@@ -23,7 +23,7 @@ func TestSegmentFiltered(t *testing.T) {
 	pingBoth(t, a1.station, a2.station)
 	mustDo(t, b.h1.Namespace, "sysctl", "-qw", "net.bridge.bridge-nf-call-iptables=1", "net.bridge.bridge-nf-call-ip6tables=1")
 	pingBoth(t, a1.station, a2.station)
-	document, err := os.ReadFile(filepath.Join("..", "conf", "TROUBLESHOOTING.md"))
+	document, err := os.ReadFile(filepath.Join("..", "conf", "docs", "operations", "troubleshooting.md"))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -34,7 +34,7 @@ func TestSegmentFiltered(t *testing.T) {
 	for _, program := range []string{"iptables", "ip6tables"} {
 		remedy := program + " -I FORWARD -i br5001 -o br5001 -j ACCEPT"
 		if !strings.Contains(string(document), "# "+remedy+"\n") {
-			t.Errorf("TROUBLESHOOTING.md does not contain %q", remedy)
+			t.Errorf("troubleshooting.md does not contain %q", remedy)
 		}
 		mustDo(t, b.h1.Namespace, strings.Fields(remedy)...)
 	}

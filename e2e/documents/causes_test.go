@@ -1,6 +1,6 @@
 package documents
 
-// causes create the problems that the sections of conf/TROUBLESHOOTING.md describe. The
+// causes create the problems that the sections of conf/docs/operations/troubleshooting.md describe. The
 // returned function checks that the commands have solved the problem. It is nil if the
 // commands show that themselves.
 var causes = map[string]func(*bed) (remedied func()){

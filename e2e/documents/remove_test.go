@@ -11,7 +11,7 @@ func TestRemoved(t *testing.T) {
 	t.Parallel()
 	for name, tt := range map[string]struct{ command, refusal string }{
 		"uninstall": {"systemctl disable --now underlayd; make uninstall", "remove their containers first, see: underlayctl attachment list"},
-		"package":   {"sh conf/debian/prerm remove", "stay until the next boot"},
+		"package":   {"sh conf/packaging/debian/prerm remove", "stay until the next boot"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -19,7 +19,7 @@ func TestRemoved(t *testing.T) {
 			b.h1.install()
 			b.cluster()
 			b.pods(`"type": "vxlan", "vni": 1`)
-			b.h1.do("mkdir -p /run/systemd/system; sh conf/debian/prerm upgrade 2.0")
+			b.h1.do("mkdir -p /run/systemd/system; sh conf/packaging/debian/prerm upgrade 2.0")
 			kept := func() string {
 				return b.h1.do(`ip -o link show type vxlan; ip route show proto 141; nft list tables | grep -w underlay || true`)
 			}

@@ -124,7 +124,7 @@ func TestDocuments(t *testing.T) {
 // blocks that they claimed since the backup, and new pools work.
 func TestRestore(t *testing.T) {
 	t.Parallel()
-	const name = "conf/operations/README.md"
+	const name = "conf/docs/operations/maintenance.md"
 	b := newBed(t)
 	b.h1.install()
 	b.cluster()
@@ -147,7 +147,7 @@ func TestRestore(t *testing.T) {
 // TestTroubleshooting: on machines with the cause of a symptom, the commands print the
 // documented output and solve the problem.
 func TestTroubleshooting(t *testing.T) {
-	const name = "conf/TROUBLESHOOTING.md"
+	const name = "conf/docs/operations/troubleshooting.md"
 	sections := make(map[string][]block)
 	for _, b := range blocks(t, name) {
 		if b.notRun == "" {
@@ -211,7 +211,7 @@ func (b *bed) follow(document string, block block) {
 	}
 }
 
-var link = regexp.MustCompile(`\]\(([^)#\s]+)(#[^)]*)?\)`)
+var link = regexp.MustCompile(`\]\(([^)#\s]*)(#[^)]*)?\)`)
 
 // TestLinks: the files and headings that documents link to exist.
 func TestLinks(t *testing.T) {
@@ -230,7 +230,10 @@ func TestLinks(t *testing.T) {
 				continue
 			}
 			seen++
-			to := filepath.Join(filepath.Dir(path), l[1])
+			to := path
+			if l[1] != "" {
+				to = filepath.Join(filepath.Dir(path), l[1])
+			}
 			if _, err := os.Stat(to); err != nil {
 				t.Errorf("%s links to %s, which does not exist", path, l[1])
 				continue
@@ -246,6 +249,25 @@ func TestLinks(t *testing.T) {
 	}
 	if seen < 20 {
 		t.Errorf("found %d links, want at least 20: is this the right directory?", seen)
+	}
+}
+
+// TestIndex: the index links to each file of conf/docs.
+func TestIndex(t *testing.T) {
+	t.Parallel()
+	docs := os.DirFS(filepath.Join(root, "conf", "docs"))
+	index, err := fs.ReadFile(docs, "README.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	err = fs.WalkDir(docs, ".", func(name string, d fs.DirEntry, err error) error {
+		if err == nil && !d.IsDir() && name != "README.md" && !strings.Contains(string(index), "]("+name+")") {
+			t.Errorf("conf/docs/README.md does not link to %s", name)
+		}
+		return err
+	})
+	if err != nil {
+		t.Fatal(err)
 	}
 }
 

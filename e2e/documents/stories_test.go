@@ -23,8 +23,8 @@ type story struct {
 
 // documents lists the documents with commands.
 var documents = map[string]story{
-	"conf/TROUBLESHOOTING.md":   {elsewhere: "TestTroubleshooting"},
-	"conf/operations/README.md": {elsewhere: "TestOperations of e2e, and TestRestore"},
+	"conf/docs/operations/troubleshooting.md": {elsewhere: "TestTroubleshooting"},
+	"conf/docs/operations/maintenance.md":     {elsewhere: "TestOperations of e2e, and TestRestore"},
 	"README.md": {prepare: func(b *bed) {
 		if err := b.h1.Lab().Switch.IP(b.t.Context(), "addr add 192.0.2.1/24 dev br0"); err != nil {
 			b.t.Fatal(err)
@@ -39,7 +39,7 @@ var documents = map[string]story{
 			b.reader, b.own = b.h2, strings.NewReplacer("192.0.2.127", b.h1.do(`underlayctl address list -o json | grep -om1 '192\.0\.2\.1[23][0-9]'`))
 		},
 	}},
-	"conf/README.md": {prepare: func(b *bed) { b.h1.containerd() }, before: map[string]func(*bed){
+	"conf/docs/getting-started/installation.md": {prepare: func(b *bed) { b.h1.containerd() }, before: map[string]func(*bed){
 		"systemctl disable --now underlayd": func(b *bed) {
 			b.attaches("lan")
 			b.attaches("office")
@@ -49,25 +49,25 @@ var documents = map[string]story{
 			underlayctl generate containerd lan --master eth1 --subnet 192.0.2.0/24 --range-start 192.0.2.100 --install`)
 		b.attaches("lan")
 	}},
-	"conf/MIGRATION.md": {prepare: settled, before: map[string]func(*bed){
+	"conf/docs/guides/migration.md": {prepare: settled, before: map[string]func(*bed){
 		"cat > /var/tmp/net-conf.json <<END": func(b *bed) {
 			migrated(b)
 			b.cluster()
 		},
 	}},
-	"ipam/README.md": {prepare: func(b *bed) {
+	"conf/docs/concepts/addresses.md": {prepare: func(b *bed) {
 		b.h1.install()
 		b.h1.do(`underlayctl generate containerd lan --master eth1 --subnet 192.0.2.0/24 --range-start 192.0.2.150 2>&1 >/etc/cni/net.d/10-lan.conflist`)
 		b.attaches("lan") // leaves 192.0.2.150 in cooldown
 	}, before: map[string]func(*bed){
-		"underlayctl pool create conf/cluster/pool.json   # or: pool create NAME --subnet ...": (*bed).cluster,
+		"underlayctl pool create conf/examples/cluster/pool.json   # or: pool create NAME --subnet ...": (*bed).cluster,
 		"underlayctl pool list\nunderlayctl block list": func(b *bed) {
 			b.attaches("shop")
 			b.attaches("front")
 		},
 	}},
 	// TestBGPDaemons of e2e has routers.
-	"conf/bgp/README.md": {prepare: func(b *bed) {
+	"conf/docs/guides/bgp.md": {prepare: func(b *bed) {
 		b.h1.install()
 		b.cluster()
 		if err := b.h1.Lab().Switch.IP(b.t.Context(), "addr add 192.0.2.254/24 dev br0"); err != nil {
@@ -96,7 +96,7 @@ var documents = map[string]story{
 			b.within("the router has both blocks", func() bool { return strings.Contains(b.h1.do("underlayctl bgp -o json"), `"announced": 2`) })
 		},
 	}},
-	"pkg/agent/README.md": {prepare: func(b *bed) {
+	"conf/docs/concepts/agent.md": {prepare: func(b *bed) {
 		b.h1.install()
 		b.cluster()
 	}, before: map[string]func(*bed){
@@ -147,7 +147,7 @@ func migrated(b *bed) {
 // has used all features.
 func checkMetrics(b *bed) {
 	b.t.Helper()
-	data, err := os.ReadFile(filepath.Join(root, "pkg", "agent", "README.md"))
+	data, err := os.ReadFile(filepath.Join(root, "conf", "docs", "concepts", "agent.md"))
 	if err != nil {
 		b.t.Fatal(err)
 	}

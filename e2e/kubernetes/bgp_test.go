@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-// bgpConfiguration is that of conf/bgp/README.md, with another key.
+// bgpConfiguration is that of conf/docs/guides/bgp.md, with another key.
 const bgpConfiguration = `apiVersion: underlay-cni.github.io/v1alpha1
 kind: BGPConfiguration
 metadata: {name: rack1}
@@ -23,7 +23,7 @@ spec:
 // TestBGP: the nodes that a BGPConfiguration selects announce their blocks to the router.
 func TestBGP(t *testing.T) {
 	c := newBareCluster(t)
-	sample, err := os.ReadFile("../../conf/bgp/router-bird.conf")
+	sample, err := os.ReadFile("../../conf/examples/bgp/router-bird.conf")
 	c.must(err)
 	// The host of the control plane is the router of the nodes.
 	c.write("bird.conf", strings.NewReplacer("192.0.2.254", "192.0.2.1", "10.5.0.0/16", "10.71.0.0/16", "as 65101;", "as 65101;\n\tpassword \"secret\";").Replace(string(sample)))

@@ -218,7 +218,7 @@ func TestUninstall(t *testing.T) {
 	})
 	c.reach(pods)
 	c.kubectl("delete", "deployment", "web", "--cascade=foreground", "--timeout=180s")
-	c.script(commands(t, "conf/kubernetes/README.md", "The commands of steps 3 and 4, of which the last one removes the annotations of the nodes:", "sh"))
+	c.script(commands(t, "conf/docs/operations/kubernetes.md", "The commands of steps 3 and 4, of which the last one removes the annotations of the nodes:", "sh"))
 	if out := c.kubectl("get", "nodes", "-o", "jsonpath={.items[*].metadata.annotations}"); strings.Contains(out, "underlay") {
 		t.Errorf("the Nodes still have the annotations %s", out)
 	}
@@ -230,7 +230,7 @@ func TestUninstall(t *testing.T) {
 	c.kubectl("rollout", "restart", "deployment/new")
 	c.kubectl("rollout", "status", "deployment/new", "--timeout=180s")
 
-	c.script(commands(t, "conf/kubernetes/README.md", "These commands delete what is left, with all pools, networks, and NetworkAttachmentDefinitions that have this label:", "sh"))
+	c.script(commands(t, "conf/docs/operations/kubernetes.md", "These commands delete what is left, with all pools, networks, and NetworkAttachmentDefinitions that have this label:", "sh"))
 	left := strings.Fields(c.kubectl("get", "-f", "../../conf/kubernetes/underlay.yaml", "--ignore-not-found", "-o", "name"))
 	if len(left) != 2 || !strings.Contains(left[0], "multi-networkpolicies") || !strings.Contains(left[1], "network-attachment-definitions") {
 		t.Errorf("the cluster still has %q", left)

@@ -12,7 +12,7 @@ import (
 // createNetwork creates the pool and the network lan, and returns when pods may use them.
 func (c *cluster) createNetwork() {
 	c.t.Helper()
-	c.kubectl("apply", "-f", "../../conf/kubernetes/lan.yaml")
+	c.kubectl("apply", "-f", "../../conf/examples/kubernetes/lan.yaml")
 	c.eventually("the network can be used", func() error {
 		_, err := c.try("get", "network-attachment-definitions", "lan")
 		return err

@@ -106,7 +106,7 @@ func TestResourcesDeleted(t *testing.T) {
 	resources := []string{"crd/ippools.underlay-cni.github.io", "crd/networks.underlay-cni.github.io", "crd/ipblocks.underlay-cni.github.io"}
 	c.kubectl(append([]string{"delete", "--wait=false"}, resources...)...)
 	c.eventually("the custom resources are gone", func() error {
-		for _, kind := range []string{"ippools.underlay-cni.github.io", "ipblocks.underlay-cni.github.io"} { // as in conf/operations/README.md
+		for _, kind := range []string{"ippools.underlay-cni.github.io", "ipblocks.underlay-cni.github.io"} { // as in conf/docs/operations/maintenance.md
 			out, err := c.try("get", kind, "-o", "name")
 			if names := strings.Fields(out); err == nil && len(names) > 0 {
 				_, _ = c.try(append([]string{"patch", "--type=merge", `--patch={"metadata": {"finalizers": null}}`}, names...)...) // some may be gone

@@ -78,7 +78,7 @@ func TestStatus(t *testing.T) {
 	c.apply(fmt.Sprintf(operatorResource, "PodMonitor", "podmonitors") + fmt.Sprintf(operatorResource, "PrometheusRule", "prometheusrules"))
 	c.kubectl("wait", "--for=condition=Established", "crd", "--all", "--timeout=30s")
 	c.install("podMonitor=true", "prometheusRule=true", "grafanaDashboard=true")
-	c.kubectl("apply", "-f", "../../conf/kubernetes/lan.yaml")
+	c.kubectl("apply", "-f", "../../conf/examples/kubernetes/lan.yaml")
 	c.kubectl("wait", "--for=condition=Ready", "ippool/lan", "network/lan", "--timeout=30s")
 	c.event("Pod/"+strings.TrimSpace(c.kubectl("get", "pods", "-l", "app=early", "-o", "jsonpath={.items[0].metadata.name}")), "NetworksMissing", "delete the pod")
 

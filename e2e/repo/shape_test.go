@@ -64,27 +64,25 @@ func TestFunctionLength(t *testing.T) {
 	atLeast(t, "functions", judged, 500)
 }
 
-func TestPluginReadmes(t *testing.T) {
+// Each plugin has a reference page with the same sections.
+func TestPluginPages(t *testing.T) {
 	want := []string{"Description", "Config", "Example", "Errors", "Kernel needs"}
 	folders := make(map[string]bool)
-	readmes := make(map[string]string)
+	texts := make(map[string]string)
 	files(t, func(name string, text []byte) {
-		parts := strings.Split(name, "/")
-		if parts[0] != "plugins" || len(parts) < 3 {
-			return
-		}
-		folders[parts[1]] = true
-		if len(parts) == 3 && parts[2] == "README.md" {
-			readmes[parts[1]] = string(text)
+		texts[name] = string(text)
+		if parts := strings.Split(name, "/"); parts[0] == "plugins" && len(parts) >= 3 {
+			folders[parts[1]] = true
 		}
 	})
 	for plugin := range folders {
+		page := "conf/docs/reference/" + plugin + ".md"
 		var sections []string
-		for _, heading := range regexp.MustCompile(`(?m)^## (.+)$`).FindAllStringSubmatch(readmes[plugin], -1) {
+		for _, heading := range regexp.MustCompile(`(?m)^## (.+)$`).FindAllStringSubmatch(texts[page], -1) {
 			sections = append(sections, heading[1])
 		}
 		if !slices.Equal(sections, want) {
-			t.Errorf("plugins/%s/README.md has the sections %q, want %q", plugin, sections, want)
+			t.Errorf("%s has the sections %q, want %q", page, sections, want)
 		}
 	}
 	atLeast(t, "plugins", len(folders), 2)
@@ -150,7 +148,7 @@ func TestAlertJobs(t *testing.T) {
 	}
 	jobs := regexp.MustCompile("^(?:" + find("conf/kubernetes/chart/files/alerts.yaml", `up\{job=~"(.+?)"\} == 0`) + ")$")
 	for _, job := range []string{
-		find("conf/prometheus/scrape.yaml", `job_name: (\S+)`),
+		find("conf/examples/prometheus/scrape.yaml", `job_name: (\S+)`),
 		"kube-system/" + find("conf/kubernetes/chart/templates/monitoring.yaml", `kind: PodMonitor\nmetadata:\n  name: (\S+)`),
 	} {
 		if !jobs.MatchString(job) {

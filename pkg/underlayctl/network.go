@@ -12,7 +12,7 @@ func (a *app) networkGroup() *cobra.Command {
 	return newGroup("network", "Manage the networks of the cluster", a.networkCreate(), a.networkDelete(), a.networkList(), a.networkShow(), a.networkUpdate())
 }
 
-const networkDocument = `The document is a JSON object with the keys of conf/reference/network.jsonc.`
+const networkDocument = `The document is a JSON object with the keys of conf/docs/reference/network.jsonc.`
 
 func (a *app) networkCreate() *cobra.Command {
 	return a.networkWrite(&cobra.Command{

@@ -222,7 +222,7 @@ func (a *app) poolCreate() *cobra.Command {
 		Short: "Create a cluster pool, from a document or from flags",
 		Long: `Create a cluster pool, whose addresses all nodes share.
 
-FILE, or - for stdin, has a JSON object with the keys of conf/reference/pool.jsonc.
+FILE, or - for stdin, has a JSON object with the keys of conf/docs/reference/pool.jsonc.
 With --subnet the argument is the name of the pool, and flags say the rest, which is
 enough for a pool of one range. Mode, tenant and block size never change.`,
 		Example: `  underlayctl pool create lan --subnet 192.0.2.0/24 --range-start 192.0.2.100 --gateway 192.0.2.1

@@ -1,5 +1,5 @@
 // Command hostgw is the CNI plugin for networks that hosts route to. As a main plugin it gives a container a veth pair, and the host has
-// routes to its addresses. Without ipam, it follows another plugin, and connects the interface of that plugin to such a network. README.md
+// routes to its addresses. Without ipam, it follows another plugin, and connects the interface of that plugin to such a network. conf/docs/reference/hostgw.md
 // describes its configuration.
 package main
 

@@ -1,5 +1,5 @@
 // Command ipvlan is the CNI main plugin for ipvlan interfaces: containers get addresses of
-// their own on the network of the parent interface, and share its MAC. README.md describes
+// their own on the network of the parent interface, and share its MAC. conf/docs/reference/ipvlan.md describes
 // its configuration.
 package main
 

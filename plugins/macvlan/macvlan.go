@@ -1,5 +1,5 @@
 // Command macvlan is the CNI main plugin for macvlan interfaces: containers get a MAC and
-// addresses of their own on the network of the parent interface. README.md describes its
+// addresses of their own on the network of the parent interface. conf/docs/reference/macvlan.md describes its
 // configuration.
 package main
 

@@ -1,5 +1,5 @@
 // Command networks is a CNI plugin that attaches a pod to the networks in its annotation k8s.v1.cni.cncf.io/networks. It is
-// chained after the plugins of the pod's primary network, and returns their result. README.md describes its configuration.
+// chained after the plugins of the pod's primary network, and returns their result. conf/docs/reference/networks.md describes its configuration.
 //
 // The agent of the node reads the annotation and the NetworkAttachmentDefinitions, and writes the annotation
 // k8s.v1.cni.cncf.io/network-status.

@@ -1,6 +1,6 @@
 // Command vxlan is the CNI plugin for networks over VXLAN. In mode segment, first in a chain, it creates a tenant's L2 segment, which the
 // next plugin puts the container on. In mode routed, it follows another plugin, and connects the interface of that plugin to a network
-// whose nodes the agent connects by VXLAN. README.md describes its configuration.
+// whose nodes the agent connects by VXLAN. conf/docs/reference/vxlan.md describes its configuration.
 package main
 
 import (

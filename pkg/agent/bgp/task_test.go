@@ -471,7 +471,7 @@ func TestWithdraw(t *testing.T) {
 // TestSamples: with the samples for routers, they accept the blocks of the pool, and nothing else.
 func TestSamples(t *testing.T) {
 	forEach(t, func(t *testing.T, b *bed, p program) {
-		text, err := os.ReadFile("../../../conf/bgp/router-" + strings.ToLower(p.name) + ".conf")
+		text, err := os.ReadFile("../../../conf/examples/bgp/router-" + strings.ToLower(p.name) + ".conf")
 		if err != nil {
 			t.Fatal(err)
 		}

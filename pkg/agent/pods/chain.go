@@ -134,7 +134,7 @@ func otherNetwork(dir string) (conflist, error) {
 		}
 	}
 	if err == nil {
-		err = fmt.Errorf("%s has no configuration of a network plugin; if the container runtime reads other folders, as on k3s and MicroK8s, set cniConfDir and cniBinDir to these: see conf/kubernetes/README.md", dir)
+		err = fmt.Errorf("%s has no configuration of a network plugin; if the container runtime reads other folders, as on k3s and MicroK8s, set cniConfDir and cniBinDir to these: see conf/docs/getting-started/kubernetes.md", dir)
 	}
 	return conflist{}, err
 }

@@ -1,4 +1,4 @@
-// Command underlayd is the node agent: see `underlayd -h` and conf/reference/underlayd.jsonc.
+// Command underlayd is the node agent: see `underlayd -h` and conf/docs/reference/underlayd.jsonc.
 //
 // On a single host it releases what containers leave behind, finds address conflicts, and serves metrics.
 // On many hosts it claims blocks of the cluster's pools for its node, and routes to those of others.

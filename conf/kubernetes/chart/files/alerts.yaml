@@ -1,5 +1,5 @@
 # Alert rules for Prometheus: add this file to rule_files. The Helm chart makes a
-# PrometheusRule of it. See "Metrics" in conf/operations/README.md. No rule fires on a
+# PrometheusRule of it. See "Metrics" in conf/docs/operations/maintenance.md. No rule fires on a
 # healthy cluster. The times are for a scrape interval of one minute.
 groups:
   - name: underlay

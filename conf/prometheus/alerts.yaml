@@ -1,1 +1,0 @@
-../kubernetes/chart/files/alerts.yaml
