@@ -93,6 +93,7 @@ type attempt struct {
 	index       int             // of the link
 	linkMAC     net.HardwareAddr
 	hostEnd     rtnl.Link // if linkType.Veth is set; zero if the link is a veth pair only because of guard
+	guardedEnd  int       // index of the host end if the link is a veth pair only because of guard
 	policyIndex int       // index of this container's host end if the ADD has to wait for its network policies; else 0
 	prober      *acd.Prober
 	probedAt    time.Time // zero before the first probe

@@ -52,7 +52,11 @@ func (a *attempt) bringUp() error {
 	if err := a.setIPv6(hasIPv6); err != nil {
 		return err
 	}
-	return a.setLinkUp()
+	if err := a.setLinkUp(); err != nil || a.guardedEnd == 0 {
+		return err
+	}
+	// The host end came up first. It would drop the replies to probes and to DHCP.
+	return link.WaitOperational(a.parentNL, a.guardedEnd)
 }
 
 // setIPv6 enables IPv6 on the link if it is needed. A link that has or gets addresses of IPAM

@@ -117,6 +117,7 @@ func (a *attempt) enableGuard(ctx context.Context) error {
 		if err := link.ConfigureHostVeth(a.parentNL, end.Index, hostVethAlias(a.id)); err != nil {
 			return err
 		}
+		a.guardedEnd = end.Index
 	}
 	if awaitsPolicy {
 		a.policyIndex = end.Index

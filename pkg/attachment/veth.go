@@ -68,7 +68,10 @@ func (a *attempt) setUpVeth(ctx context.Context) (err error) {
 	if errors.Is(err, link.ErrNoIPv6) {
 		return noIPv6(link.ErrNoIPv6)
 	}
-	return err
+	if err != nil {
+		return err
+	}
+	return link.WaitOperational(a.containerNL, a.index) // this end came up first
 }
 
 // deleteVeth deletes the host end of the veth pair, which also deletes the end in the

@@ -15,6 +15,7 @@ import (
 	"hash/fnv"
 	"math/rand/v2"
 	"net"
+	"time"
 
 	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
@@ -193,6 +194,33 @@ func EnableARPNotify(h *rtnl.Handle, index int) error {
 	spec.AddRtAttr(unix.AF_INET, nil).AddRtAttr(inetConf, nil).AddRtAttr(arpNotify, nl.Uint32Attr(1))
 	if err := h.SetLink(index, 0, spec); err != nil {
 		return fmt.Errorf("set arp_notify of link %d: %w", index, err)
+	}
+	return nil
+}
+
+// WaitOperational waits until links that have a carrier also carry packets. Name a port before its bridge, which gets
+// its carrier from the port.
+//
+// The kernel acts on a new carrier in the background (linkwatch), up to a second later. Until then the end of a veth
+// pair that came up first drops what it sends, without an error, and a bridge does not forward by the port. Linux 6.8
+// and newer act when the link is read, so only older kernels make this function wait.
+func WaitOperational(h *rtnl.Handle, indexes ...int) error {
+	const timeout = 10 * time.Second
+	end := time.Now().Add(timeout)
+	for _, index := range indexes {
+		for pause := 100 * time.Microsecond; ; pause = min(2*pause, 50*time.Millisecond) {
+			l, err := h.LinkByIndex(index)
+			if err != nil {
+				return err
+			}
+			if l.Operational || !l.Carrier {
+				break
+			}
+			if time.Now().After(end) {
+				return fmt.Errorf("%q has a carrier, but is not operational after %s; see: ip link show %[1]s", l.Name, timeout)
+			}
+			time.Sleep(pause)
+		}
 	}
 	return nil
 }

@@ -35,6 +35,8 @@ type Link struct {
 	// Up is the administrative state (IFF_UP), Carrier that of the lower layer
 	// (IFF_LOWER_UP); a link that is down has no carrier.
 	Up, Carrier bool
+	// Operational: the kernel has acted on the carrier, so the link carries packets (RFC 2863).
+	Operational bool
 	Loopback    bool
 	// Promiscuous: it was set so, as by `ip link set promisc on`.
 	Promiscuous bool
@@ -300,6 +302,8 @@ func parseLink(b []byte) (l Link, err error) {
 	l.Loopback, l.Promiscuous = has(unix.IFF_LOOPBACK), has(unix.IFF_PROMISC)
 	l.Ethernet = msg.Type == unix.ARPHRD_ETHER && !l.Loopback
 	l.Broadcast = has(unix.IFF_BROADCAST) && !has(unix.IFF_LOOPBACK|unix.IFF_POINTOPOINT|unix.IFF_NOARP)
+	const unknown, up = 0, 6 // IF_OPER_...
+	state := unknown
 	attrs, err := Attributes(b[unix.SizeofIfInfomsg:])
 	for _, a := range attrs {
 		switch a.Type {
@@ -309,6 +313,8 @@ func parseLink(b []byte) (l Link, err error) {
 			l.MAC = a.Value
 		case unix.IFLA_MTU:
 			l.MTU = a.Int()
+		case unix.IFLA_OPERSTATE:
+			state = a.Int()
 		case unix.IFLA_LINK:
 			l.Parent = a.Int()
 		case unix.IFLA_LINK_NETNSID:
@@ -334,6 +340,8 @@ func parseLink(b []byte) (l Link, err error) {
 			err = errors.Join(err, l.parseInfo(a.Value))
 		}
 	}
+	// The state is unknown until the first change of the carrier has been handled. A veth has one when it is created.
+	l.Operational = l.Carrier && (state == up || state == unknown && l.Kind != "veth")
 	return l, err
 }
 

@@ -14,6 +14,8 @@ import (
 	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
+
+	"github.com/underlay-cni/underlay/pkg/testutil"
 )
 
 func TestByName(t *testing.T) {
@@ -85,9 +87,10 @@ link set lo down`)
 	for _, name := range []string{"br0", "eth1", "wire", "child", "private", "vx7"} {
 		index[name] = s.show(t, name).Index
 	}
+	testutil.Eventually(t, "eth1 is operational", func() bool { return s.link(t, "eth1").Operational })
 	want := []Link{
 		{Name: "lo", Index: 1, MTU: 65536, MAC: make(net.HardwareAddr, 6), Loopback: true},
-		{Name: "eth1", Index: index["eth1"], Kind: "veth", MTU: 1400, MAC: mac(7), Alias: "an-alias", Up: true, Carrier: true, Parent: index["wire"], Master: index["br0"], Hairpin: true, NeighSuppress: true, Learning: true, AltNames: []string{"one", "two"}, Ethernet: true, Broadcast: true},
+		{Name: "eth1", Index: index["eth1"], Kind: "veth", MTU: 1400, MAC: mac(7), Alias: "an-alias", Up: true, Carrier: true, Operational: true, Parent: index["wire"], Master: index["br0"], Hairpin: true, NeighSuppress: true, Learning: true, AltNames: []string{"one", "two"}, Ethernet: true, Broadcast: true},
 		{
 			Name: "child", Index: index["child"], Kind: "macvlan", MTU: 1500, MAC: mac(8), Parent: index["wire"],
 			Mode: "source", SourceMACs: []net.HardwareAddr{mac(1)}, Ethernet: true, Broadcast: true,

@@ -193,7 +193,7 @@ func (s Segment) connect(h *rtnl.Handle, added *[]string) error {
 		return errTaken(port)
 	}
 	// udev changes MACs that the kernel has chosen. Neighbours may already know that of the segment veth, which ipvlan links on it share.
-	_, err = ensure(h, "veth", name, device.MTU, added, func(t link.Target) (int, error) {
+	veth, err := ensure(h, "veth", name, device.MTU, added, func(t link.Target) (int, error) {
 		t.Peer, t.MAC = portName(s.VNI), randomMAC()
 		return link.Veth{MAC: randomMAC()}.Create(h, t)
 	})
@@ -213,7 +213,10 @@ func (s Segment) connect(h *rtnl.Handle, added *[]string) error {
 			}
 		}
 	}
-	return configurePort(h, device.Index)
+	if err := configurePort(h, device.Index); err != nil {
+		return err
+	}
+	return link.WaitOperational(h, veth.Index, port.Index, bridge.Index)
 }
 
 // configurePort enables neigh_suppress and disables learning. It writes only options that differ,

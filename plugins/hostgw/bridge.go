@@ -40,6 +40,9 @@ func (c *config) connectToBridge(ctx context.Context, h *rtnl.Handle, e attachme
 	if err := link.ConfigureHostVeth(h, e.HostEnd.Index, e.Alias); err != nil {
 		return err
 	}
+	if err := link.WaitOperational(h, e.HostEnd.Index, bridge.Index); err != nil {
+		return err
+	}
 	have, err := h.Addrs(bridge.Index)
 	if err != nil {
 		return err
