@@ -291,8 +291,8 @@ test-packages: root ## the tests beside the code: unit tests, in namespaces, and
 test-e2e: root ## the end-to-end tests: hosts on a switch, documents, rules of the repository
 	@$(call section,end-to-end tests)
 	$(CACHED) ./e2e/lab ./e2e/vm
-	# More at once than there are processors: most wait, for the kernel or for time to pass.
-	go test -count=1 -timeout 30m -parallel $$((2 * $$(nproc))) $$(go list ./e2e/... | grep -v -e /conformance$$ -e /lab$$ -e /vm$$ -e /vm/guest$$ -e /linearizability$$ -e /scale$$ -e /chaos$$ -e /kubernetes$$)
+	# Three tests for each processor: most wait, for the kernel or for time to pass.
+	go test -count=1 -timeout 30m -p 3 -parallel $$(nproc) $$(go list ./e2e/... | grep -v -e /conformance$$ -e /lab$$ -e /vm$$ -e /vm/guest$$ -e /linearizability$$ -e /scale$$ -e /chaos$$ -e /kubernetes$$)
 	# These need the machine for themselves: hundreds of agents at once, or a limit of time
 	# until all is well again.
 	go test -count=1 ./e2e/scale
@@ -328,22 +328,22 @@ test-debian: root packages ## tests of guard on the stock kernels of Debian 12 a
 	@store=$$(mktemp -d)
 	trap 'rm -rf "$$store"' EXIT
 	go run ./e2e/binaries/prebuild "$$store"
-	go test -c -tags vlan,bond -o "$$store/e2e.test" ./e2e
-	go test -c -o "$$store/guard.test" ./pkg/guard
-	go test -c -tags bpflsm -o "$$store/enforcer.test" ./pkg/agent/enforcer
+	go test -c -tags vlan,bond -o "$$store/e2e/guard.test" ./e2e/guard
+	go test -c -o "$$store/pkg/guard.test" ./pkg/guard
+	go test -c -tags bpflsm -o "$$store/pkg/agent/enforcer.test" ./pkg/agent/enforcer
 	# boot RELEASE FOLDER TESTS FLAG... With -test.short, loads have a tenth of their size.
 	boot() {
 		(cd $$2 && $(CURDIR)/e2e/vm/debian.sh $$1 $(DEBIAN_KERNELS) env UNDERLAY_PREBUILT="$$store" $(CURDIR)/pkg/testutil/isolate.sh \
-			"$$store/$${2##*/}.test" -test.run "$$3" -test.v -test.short -test.parallel 1 "$${@:4}")
+			"$$store/$$2.test" -test.run "$$3" -test.v -test.short -test.parallel 1 "$${@:4}")
 	}
 	for release in $(or $(RELEASES),bookworm trixie); do
 		$(call section,guard on $$release)
 		boot $$release pkg/guard . -test.skip TestWireWithoutCheck -frames 10000
-		boot $$release e2e TestGuard
+		boot $$release e2e/guard TestGuard
 		boot $$release pkg/agent/enforcer TestFence
 	done
 	$(call section,guard on trixie with lockdown)
-	KERNEL_ARGS=lockdown=confidentiality boot trixie e2e '^TestGuard(ChecksumOffload)?$$'
+	KERNEL_ARGS=lockdown=confidentiality boot trixie e2e/guard '^TestGuard(ChecksumOffload)?$$'
 
 HELM ?= helm
 

@@ -4,7 +4,7 @@
 // comment with the reason. Before a document runs, the test prepares the machines as the
 // document assumes.
 //
-// TestReadmeExamples of e2e runs the JSON examples of the plugins, and TestSamples the
+// TestReadmeExamples of e2e/samples runs the JSON examples of the plugins, and TestSamples the
 // files in conf.
 package documents
 

@@ -24,7 +24,7 @@ type story struct {
 // documents lists the documents with commands.
 var documents = map[string]story{
 	"conf/docs/operations/troubleshooting.md": {elsewhere: "TestTroubleshooting"},
-	"conf/docs/operations/maintenance.md":     {elsewhere: "TestOperations of e2e, and TestRestore"},
+	"conf/docs/operations/maintenance.md":     {elsewhere: "TestOperations of e2e/agent, and TestRestore"},
 	"README.md": {prepare: func(b *bed) {
 		if err := b.h1.Lab().Switch.IP(b.t.Context(), "addr add 192.0.2.1/24 dev br0"); err != nil {
 			b.t.Fatal(err)
@@ -66,7 +66,7 @@ var documents = map[string]story{
 			b.attaches("front")
 		},
 	}},
-	// TestBGPDaemons of e2e has routers.
+	// TestBGPDaemons of e2e/bgp has routers.
 	"conf/docs/guides/bgp.md": {prepare: func(b *bed) {
 		b.h1.install()
 		b.cluster()

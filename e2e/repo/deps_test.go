@@ -59,6 +59,8 @@ var layers = []struct {
 	{"pkg/testutil", []string{"pkg/netns"}, "for the tests of all packages, and the namespaces in which the demo runs"},
 	{"e2e", []string{"e2e", "e2e/bench/path", "e2e/bench/peers", "e2e/scale", "ipam", "ipam/client", "ipam/datastore", "ipam/ledger", "pkg/agent/api", "pkg/testutil"},
 		"it runs the programs, and reads the ledger and the agent's API as any program may"},
+	{"e2e/e2etest", []string{"e2e", "ipam", "ipam/client", "ipam/datastore", "ipam/ledger", "pkg/agent/api", "pkg/guard", "pkg/link", "pkg/netns"},
+		"the fixtures of tests also do what an agent does, on hosts that have none"},
 	{"e2e/bench/path", []string{"e2e", "ipam", "pkg/agent/api", "pkg/guard", "pkg/link", "pkg/netns", "pkg/rtnl"},
 		"it measures policies of any size, without an agent"},
 	{"e2e/bench/peers", []string{"pkg/netns", "pkg/reconciler", "pkg/routetable", "pkg/vxlan"},

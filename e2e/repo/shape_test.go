@@ -157,7 +157,7 @@ func TestAlertJobs(t *testing.T) {
 	}
 }
 
-// A full flow table drops connections that the policies allow. TestOperations of e2e checks that the agent has this metric.
+// A full flow table drops connections that the policies allow. TestOperations of e2e/agent checks that the agent has this metric.
 func TestFlowTableAlert(t *testing.T) {
 	const metric = `underlay_guard_dropped_packets_total{reason="flow table full"}`
 	found := false

@@ -16,8 +16,10 @@ import (
 const (
 	module       = "github.com/underlay-cni/underlay"
 	testutilPath = module + "/pkg/testutil"
-	programs     = module + "/e2e/binaries"
 )
+
+// programs are the packages through which tests get the programs that they run.
+var programs = []string{module + "/e2e/binaries", module + "/e2e/e2etest"}
 
 // inGuest is testutil.GuestEnv, which marks tests in the guest. This package cannot
 // import testutil.
@@ -89,8 +91,10 @@ func FindIn(root, dir string) (Package, error) {
 			}
 			continue
 		}
-		if as, err := imported(file, programs); err != nil || as != "" {
-			p.Programs = true
+		for _, importPath := range programs {
+			if as, err := imported(file, importPath); err != nil || as != "" {
+				p.Programs = true
+			}
 		}
 		for _, decl := range file.Decls {
 			names.add(decl, as)

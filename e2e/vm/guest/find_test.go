@@ -88,7 +88,12 @@ import (
 		},
 		{
 			name:  "programs",
-			files: map[string]string{"p_test.go": head + "func TestA(t *testing.T) { testutil.Require(t) }", "main_test.go": "package p; import _ `" + programs + "`"},
+			files: map[string]string{"p_test.go": head + "func TestA(t *testing.T) { testutil.Require(t) }", "main_test.go": "package p; import _ `" + module + "/e2e/binaries`"},
+			want:  []Package{{Dir: ".", Tests: []string{"TestA"}, Programs: true}},
+		},
+		{
+			name:  "programs of the fixtures",
+			files: map[string]string{"p_test.go": head + "func TestA(t *testing.T) { testutil.Require(t) }", "main_test.go": "package p; import `" + module + "/e2e/e2etest`"},
 			want:  []Package{{Dir: ".", Tests: []string{"TestA"}, Programs: true}},
 		},
 		{

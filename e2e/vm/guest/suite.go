@@ -101,13 +101,17 @@ func (s Suite) Run(ctx context.Context) ([]Result, error) {
 // compile builds the programs for the guests.
 func (s Suite) compile(ctx context.Context) error {
 	programs := false
-	var dirs []string
+	// One go command cannot compile packages of the same name, such as pkg/vxlan and e2e/vxlan, into one folder.
+	byParent := make(map[string][]string)
 	for _, p := range s.Packages {
-		dirs = append(dirs, "./"+p.Dir)
+		parent := path.Dir(p.Dir)
+		byParent[parent] = append(byParent[parent], "./"+p.Dir)
 		programs = programs || p.Programs
 	}
-	if err := binaries.Tests(ctx, s.Scratch, dirs...); err != nil {
-		return err
+	for parent, dirs := range byParent {
+		if err := binaries.Tests(ctx, filepath.Join(s.Scratch, parent), dirs...); err != nil {
+			return err
+		}
 	}
 	if !programs {
 		return nil
@@ -125,7 +129,7 @@ func (s Suite) compile(ctx context.Context) error {
 }
 
 // test returns the path of a package's test program.
-func (s Suite) test(p Package) string { return filepath.Join(s.Scratch, path.Base(p.Dir)+".test") }
+func (s Suite) test(p Package) string { return filepath.Join(s.Scratch, p.Dir+".test") }
 
 func (s Suite) store() binaries.Store { return binaries.Store(filepath.Join(s.Scratch, "programs")) }
 

@@ -1,0 +1,90 @@
+package cluster_test
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"syscall"
+	"testing"
+
+	"github.com/underlay-cni/underlay/e2e/e2etest"
+)
+
+// TestStickyQuota: sticky owners get their addresses on another host even if these use up
+// the tenant's quota.
+func TestStickyQuota(t *testing.T) {
+	t.Parallel()
+	const pods = 4
+	c := e2etest.NewCluster(t, 2)
+	h1, h2 := c.Nodes[0], c.Nodes[1]
+	c.Create("pool", `{"name": "red", "tenant": "red", "mode": "flat", "quota": 4, "sticky": "required", "ranges": [[{"subnet": "198.51.100.0/28"}]]}`)
+	start := func(m *e2etest.Node, pod int) *e2etest.Attachment {
+		t.Helper()
+		a := &e2etest.Attachment{T: t, CNI: m.CNI(e2etest.Ours), Conf: m.FromPool("red", nil)}
+		a.Namespace, a.Runtime = e2etest.NewContainer(t, m.Host, fmt.Sprint(m.Name, "p", pod))
+		a.Runtime.Args = [][2]string{{"IgnoreUnknown", "1"}, {"K8S_POD_NAMESPACE", "red"}, {"K8S_POD_NAME", fmt.Sprint("pod", pod)}}
+		a.AddAny()
+		return a
+	}
+	var before []*e2etest.Attachment
+	for pod := range pods {
+		before = append(before, start(h1, pod))
+	}
+	for _, a := range before {
+		a.Del()
+	}
+	for pod, a := range before {
+		if now := start(h2, pod); now.Addrs[0] != a.Addrs[0] {
+			t.Errorf("pod%d had %s, but has %s on another host", pod, a.Addrs[0], now.Addrs[0])
+		}
+	}
+}
+
+// TestClusterSticky: a pod keeps its addresses and its MAC when it restarts, even if
+// other pods started meanwhile or its node rebooted.
+func TestClusterSticky(t *testing.T) {
+	t.Parallel()
+	c := e2etest.NewCluster(t, 2)
+	c.Create("pool", e2etest.ClusterPool)
+	h := c.Nodes[1]
+	start := func(container, pod string) *e2etest.Attachment {
+		t.Helper()
+		return e2etest.Attach(t, h.Host, container, h.FromPool("tenants", nil), [][2]string{{"K8S_POD_NAMESPACE", "shop"}, {"K8S_POD_NAME", pod}, {"IgnoreUnknown", "1"}}...)
+	}
+	first := start("web1", "web")
+	same := func(when string, a *e2etest.Attachment) {
+		t.Helper()
+		if !slices.Equal(a.Addrs, first.Addrs) || a.MAC != first.MAC {
+			t.Errorf("%s the pod has %v and %s, before %v and %s", when, a.Addrs, a.MAC, first.Addrs, first.MAC)
+		}
+	}
+	// Containers that are not pods keep their addresses over a boot, also in a pool that is not sticky.
+	c.Create("pool", `{"name": "lan", "mode": "flat", "ranges": [[{"subnet": "198.51.100.0/24"}], [{"subnet": "2001:db8:1::/64"}]]}`)
+	boxes := []*e2etest.Attachment{e2etest.Attach(t, h.Host, "box1", h.FromPool("lan", nil)), e2etest.Attach(t, h.Host, "box2", h.FromPool("lan", nil))}
+	first.Del()
+	if db := start("db1", "db"); slices.Equal(db.Addrs, first.Addrs) {
+		t.Errorf("another pod has %v", first.Addrs)
+	}
+	same("after other pods", start("web2", "web"))
+
+	h.StopAgent(syscall.SIGKILL)
+	if err := h.Reboot(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	e2etest.MakeLedger(t, h.Host)
+	c.StartAgents()
+	e2etest.Within(t, func() error { // the previous session must expire
+		s, err := h.API.Status(t.Context())
+		if err == nil && s.Datastore != "" {
+			err = errors.New(s.Datastore)
+		}
+		return err
+	})
+	start("cache1", "cache")
+	for i, name := range []string{"box2", "box1"} {
+		if a := e2etest.Attach(t, h.Host, name, h.FromPool("lan", nil)); !slices.Equal(a.Addrs, boxes[1-i].Addrs) {
+			t.Errorf("after a reboot, container %s has %v, before %v", name, a.Addrs, boxes[1-i].Addrs)
+		}
+	}
+	same("after a reboot", start("web3", "web"))
+}

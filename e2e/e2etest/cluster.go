@@ -1,0 +1,121 @@
+package e2etest
+
+import (
+	"encoding/json"
+	"fmt"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/underlay-cni/underlay/e2e/lab"
+	"github.com/underlay-cni/underlay/pkg/agent/api"
+)
+
+// Cluster is a number of hosts on one switch, each with an agent. The agent of the first
+// host embeds etcd.
+type Cluster struct {
+	T     *testing.T
+	Nodes []*Node
+}
+
+// NewCluster creates the hosts h1, h2, ... with addresses 192.0.2.1, .2, ..., prepares
+// them, and starts their agents.
+func NewCluster(t *testing.T, hosts int, prepare ...func(*Node)) *Cluster {
+	t.Helper()
+	l := lab.Test(t)
+	c := &Cluster{T: t}
+	for i := range hosts {
+		n := i + 1
+		addr := netip.MustParseAddr(fmt.Sprintf("192.0.2.%d", n))
+		h, err := l.AddHost(t.Context(), fmt.Sprint("h", n), netip.PrefixFrom(addr, 24), netip.MustParsePrefix(fmt.Sprintf("2001:db8::%d/64", n)))
+		if err != nil {
+			t.Fatal(err)
+		}
+		MakeLedger(t, h)
+		dir := t.TempDir()
+		m := &Node{Host: h, T: t, Lab: l, ConfFile: filepath.Join(dir, "underlayd.json"), API: api.NewClient(h.RunDir)}
+		if m.Log, err = os.Create(filepath.Join(dir, "log")); err != nil {
+			t.Fatal(err)
+		}
+		store := Keys{"etcd": Keys{"endpoints": []string{"http://192.0.2.1:2379"}}}
+		if i == 0 {
+			store = Keys{"embedded": Keys{"dataDir": m.EtcdDir(), "listen": "192.0.2.1:2379"}}
+		}
+		if err := os.WriteFile(m.ConfFile, []byte("{}"), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		m.Configure(Keys{"node": h.Name, "dataDir": h.DataDir, "runDir": h.RunDir, "datastore": store, "interfaces": Keys{"lan": Keys{"name": lab.Parent}}})
+		c.Nodes = append(c.Nodes, m)
+		t.Cleanup(func() {
+			m.StopAgent(syscall.SIGKILL)
+			m.API.Close()
+			if t.Failed() {
+				b, _ := os.ReadFile(m.Log.Name())
+				t.Logf("agent of %s:\n%s", m.Name, LastLines(b, 30))
+			}
+			m.Log.Close()
+		})
+	}
+	for _, m := range c.Nodes {
+		for _, f := range prepare {
+			f(m)
+		}
+	}
+	c.StartAgents()
+	return c
+}
+
+// StartAgents starts all stopped agents and waits until they are ready.
+func (c *Cluster) StartAgents() {
+	c.T.Helper()
+	for _, m := range c.Nodes {
+		m.StartAgent(Ours)
+	}
+	for _, m := range c.Nodes {
+		m.WaitReady()
+	}
+}
+
+// LastLines returns the last n lines of a log.
+func LastLines(b []byte, n int) string {
+	lines := strings.Split(strings.TrimSpace(string(b)), "\n")
+	return strings.Join(lines[max(0, len(lines)-n):], "\n")
+}
+
+// Create creates a pool or network from a document, with underlayctl on the first host,
+// and waits until all nodes know the pool.
+func (c *Cluster) Create(kind, document string) {
+	c.T.Helper()
+	c.Write(kind, "create", document)
+	if kind != "pool" {
+		return
+	}
+	var pool struct{ Name string }
+	if err := json.Unmarshal([]byte(document), &pool); err != nil {
+		c.T.Fatal(err)
+	}
+	for _, m := range c.Nodes {
+		Within(c.T, func() error {
+			_, err := LedgerOf(m.Host).ClusterPool(c.T.Context(), pool.Name)
+			return err
+		})
+	}
+}
+
+// Write runs `underlayctl KIND VERB FILE` on the first host, with the document in the file.
+func (c *Cluster) Write(kind, verb, document string) {
+	c.T.Helper()
+	file := filepath.Join(c.T.TempDir(), kind+".json")
+	if err := os.WriteFile(file, []byte(document), 0o600); err != nil {
+		c.T.Fatal(err)
+	}
+	c.Nodes[0].Ctl(kind, verb, file)
+}
+
+// ClusterPool is the flat pool "tenants" in the subnets of the hosts.
+const ClusterPool = `{"name": "tenants", "mode": "flat", "sticky": "preferred", "ranges": [
+	[{"subnet": "192.0.2.0/24", "rangeStart": "192.0.2.100", "rangeEnd": "192.0.2.199"}],
+	[{"subnet": "2001:db8::/64", "rangeStart": "2001:db8::100", "rangeEnd": "2001:db8::1ff"}]]}`

@@ -1,0 +1,211 @@
+package e2etest
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"io"
+	"maps"
+	"net"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"sync"
+	"syscall"
+	"testing"
+
+	"github.com/underlay-cni/underlay/e2e/lab"
+	"github.com/underlay-cni/underlay/ipam"
+	"github.com/underlay-cni/underlay/ipam/datastore"
+	"github.com/underlay-cni/underlay/ipam/ledger"
+	"github.com/underlay-cni/underlay/pkg/agent/api"
+)
+
+// Node is a host with its agent, which runs in the host's namespace and reaches the
+// datastore over the switch.
+type Node struct {
+	*lab.Host
+	T        *testing.T
+	Lab      *lab.Lab
+	ConfFile string // path of the agent's configuration
+	API      *api.Client
+
+	Mu  sync.Mutex
+	Cmd *exec.Cmd // nil while the agent is stopped
+	Log *os.File
+}
+
+// Configure sets keys of the agent's configuration; a nil value deletes the key.
+func (m *Node) Configure(more Keys) {
+	m.T.Helper()
+	text, err := os.ReadFile(m.ConfFile)
+	var conf Keys
+	if err == nil {
+		err = json.Unmarshal(text, &conf)
+	}
+	if err == nil {
+		conf = Merged(conf, more)
+		maps.DeleteFunc(conf, func(_ string, value any) bool { return value == nil })
+		text, err = json.Marshal(conf)
+	}
+	if err == nil {
+		err = os.WriteFile(m.ConfFile, text, 0o600)
+	}
+	if err != nil {
+		m.T.Fatal(err)
+	}
+}
+
+// StartAgent starts the host's agent unless it runs.
+func (m *Node) StartAgent(bin string, env ...string) {
+	m.T.Helper()
+	m.Mu.Lock()
+	defer m.Mu.Unlock()
+	if m.Cmd != nil {
+		return
+	}
+	// The agent needs its own hostname, which is the node name.
+	m.Cmd = exec.Command("sh", "-c", `hostname "$0" && exec "$@"`, m.Name, filepath.Join(bin, "underlayd"), "--config", m.ConfFile)
+	m.Cmd.SysProcAttr = &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWUTS}
+	// Proxies of the environment are not for the datastore. There is none at this address.
+	m.Cmd.Env = append(append(os.Environ(), "HTTPS_PROXY=http://192.0.2.99:3128", "HTTP_PROXY=http://192.0.2.99:3128"), env...)
+	m.Cmd.Stderr = m.Log
+	if err := m.Do(m.Cmd.Start); err != nil {
+		m.T.Fatal(err)
+	}
+}
+
+// EtcdDir returns the data directory of etcd, on the host that embeds it.
+func (m *Node) EtcdDir() string { return filepath.Join(filepath.Dir(m.DataDir), "etcd") }
+
+// StopAgent sends a signal to the agent, if it runs, and waits for its exit.
+func (m *Node) StopAgent(s syscall.Signal) {
+	m.Mu.Lock()
+	defer m.Mu.Unlock()
+	if m.Cmd == nil {
+		return
+	}
+	_ = m.Cmd.Process.Signal(s)
+	_ = m.Cmd.Wait()
+	m.Cmd = nil
+}
+
+// WaitReady waits until the agent has started and has connected to its datastore, if the
+// datastore is reachable.
+func (m *Node) WaitReady() {
+	m.T.Helper()
+	Within(m.T, func() error {
+		s, err := m.API.Status(m.T.Context())
+		if err == nil && !s.Ready {
+			err = fmt.Errorf("the agent of %s is not ready: %+v", m.Name, s)
+		}
+		return err
+	})
+}
+
+// Cut disconnects the host and its containers from the switch, or connects them again.
+func (m *Node) Cut(off bool) {
+	m.T.Helper()
+	state := "up"
+	if off {
+		state = "down"
+	}
+	Exec(m.T, m.Lab.Switch, "ip", "link", "set", "dev", m.Name, state)
+}
+
+// TryCtl runs underlayctl on the host, with the configuration of its agent.
+func (m *Node) TryCtl(args ...string) (string, error) {
+	return m.Exec(m.T.Context(), append([]string{filepath.Join(Ours, "underlayctl"), "--config", m.ConfFile, "--run-dir", m.RunDir, "--data-dir", m.DataDir}, args...)...)
+}
+
+// Ctl is TryCtl for commands that must succeed.
+func (m *Node) Ctl(args ...string) string {
+	m.T.Helper()
+	out, err := m.TryCtl(args...)
+	if err != nil {
+		m.T.Fatal(err)
+	}
+	return out
+}
+
+// Blocks returns the datastore records of all blocks.
+func (m *Node) Blocks() (all []datastore.BlockSpec, err error) {
+	out, err := m.TryCtl("block", "list", "-o", "json")
+	if err == nil {
+		err = json.Unmarshal([]byte(out), &all)
+	}
+	return all, err
+}
+
+// FromPool returns the configuration of a network with addresses of a cluster pool.
+func (m *Node) FromPool(name string, more Keys) string {
+	m.T.Helper()
+	return Conf(m.T, m.Host, Merged(Keys{"ipam": json.RawMessage(`{"type": "underlay", "pool": "` + name + `"}`)}, more))
+}
+
+// Fetch reads a document of the agent's API over its socket.
+func (m *Node) Fetch(path string) string {
+	m.T.Helper()
+	client := http.Client{Transport: &http.Transport{DisableKeepAlives: true, DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
+		return new(net.Dialer).DialContext(ctx, "unix", filepath.Join(m.RunDir, api.SocketName))
+	}}}
+	r, err := client.Get("http://underlayd" + path)
+	if err != nil {
+		m.T.Fatal(err)
+	}
+	defer r.Body.Close()
+	text, err := io.ReadAll(r.Body)
+	if err != nil {
+		m.T.Fatal(err)
+	}
+	return string(text)
+}
+
+// DeleteNode runs `underlayctl node delete` for a node whose agent is gone.
+func (m *Node) DeleteNode(node string, flags ...string) {
+	m.T.Helper()
+	Within(m.T, func() error { // the node's session must expire first
+		_, err := m.TryCtl(append([]string{"node", "delete", node}, flags...)...)
+		return err
+	})
+}
+
+// Found returns what a new ledger finds of an attachment in the kernel. A real scan would
+// find the containers of all lab hosts on this machine.
+func (m *Node) Found(a *Attachment) (out []ipam.DiscoveredAttachment) {
+	m.T.Helper()
+	err := m.Do(func() error {
+		all, err := ledger.Discover(m.RunDir)
+		for _, f := range all {
+			if f.Attachment.ContainerID == a.Runtime.ContainerID {
+				out = append(out, f)
+			}
+		}
+		return err
+	})
+	if err != nil || len(out) == 0 {
+		m.T.Fatalf("found of %s: %v, %v", a.ID, out, err)
+	}
+	return out
+}
+
+// WantTrace runs `underlayctl trace` on a host and checks that the output contains all of
+// want. A "!" before the first means that the trace must fail. to may have options behind it.
+func WantTrace(t *testing.T, m *Node, from, to string, want ...string) {
+	t.Helper()
+	out, err := m.TryCtl(append([]string{"trace", from}, strings.Fields(to)...)...)
+	said := out
+	if err != nil {
+		said += err.Error()
+	}
+	if wantErr := strings.HasPrefix(want[0], "!"); (err != nil) != wantErr {
+		t.Errorf("trace %s %s: %v\n%s", from, to, err, out)
+	}
+	for _, w := range want {
+		if w = strings.TrimPrefix(w, "!"); !strings.Contains(said, w) {
+			t.Errorf("trace %s %s has no %q:\n%s", from, to, w, said)
+		}
+	}
+}
