@@ -199,11 +199,11 @@ image: ## the container image for Kubernetes, bin/image.tar (IMAGE=name:tag, ARC
 	platforms=()
 	for arch in $(ARCHS); do
 		root=$$stage/$$arch
-		GOARCH=$$arch $(MAKE) build BIN=$$root OTHERS='$(OTHERS) ./plugins/networks ./conf/kubernetes/image/nft $(REFERENCE_PLUGINS)'
+		GOARCH=$$arch $(MAKE) build BIN=$$root OTHERS='$(OTHERS) ./plugins/networks ./conf/kubernetes/image/iptables $(REFERENCE_PLUGINS)'
 		mkdir $$root/plugins $$root/bin
 		mv $(addprefix $$root/,underlay networks $(MAIN_PLUGINS) $(notdir $(REFERENCE_PLUGINS))) $$root/plugins/
-		mv $$root/nft $$root/bin/
-		for name in iptables-nft ip6tables-nft iptables-legacy ip6tables-legacy; do ln -s nft $$root/bin/$$name; done
+		mv $$root/iptables $$root/bin/
+		for name in iptables-nft ip6tables-nft iptables-legacy ip6tables-legacy; do ln -s iptables $$root/bin/$$name; done
 		cp LICENSE $$root/
 		platforms+=($$arch=$$root)
 	done

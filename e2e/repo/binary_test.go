@@ -1,9 +1,12 @@
 package repo
 
 import (
+	"debug/buildinfo"
 	"debug/elf"
 	"os"
 	"path/filepath"
+	"runtime/debug"
+	"slices"
 	"testing"
 )
 
@@ -59,4 +62,26 @@ func hostMachine(t *testing.T) elf.Machine {
 	}
 	defer self.Close()
 	return self.Machine
+}
+
+// TestFixedLibraries: each library that the project is committed to is linked into a shipped program of ours.
+func TestFixedLibraries(t *testing.T) {
+	for library, program := range map[string]string{
+		"github.com/containernetworking/cni":     "macvlan",
+		"github.com/containernetworking/plugins": "macvlan",
+		"github.com/vishvananda/netlink":         "macvlan",
+		"github.com/j-keck/arping":               "underlayd",
+		"go.etcd.io/bbolt":                       "underlay",
+	} {
+		info, err := buildinfo.ReadFile(filepath.Join(programs(t), program))
+		if err != nil {
+			t.Fatal(err)
+		}
+		if !under(info.Path, module) {
+			t.Errorf("%s is %s, which is no program of ours", program, info.Path)
+		}
+		if !slices.ContainsFunc(info.Deps, func(m *debug.Module) bool { return m.Path == library }) {
+			t.Errorf("go version -m %s does not show %s", program, library)
+		}
+	}
 }

@@ -15,6 +15,8 @@ var layers = []struct {
 }{
 	{"plugins", []string{"pkg/cni", "pkg/attachment", "pkg/rtnl", "pkg/link", "ipam"},
 		"a plugin has only its own configuration and link; what plugins share is in pkg/attachment"},
+	{"plugins/hostgw", []string{"pkg/cni", "pkg/attachment", "pkg/rtnl", "pkg/link", "pkg/nftables", "ipam"},
+		"it also masquerades subnets, which needs no agent"},
 	{"plugins/vxlan", []string{"pkg/cni", "pkg/attachment", "pkg/rtnl", "pkg/link", "pkg/vxlan", "ipam", "ipam/client"},
 		"it also creates the devices of a segment, which needs no agent"},
 	{"plugins/underlay", []string{"ipam", "ipam/client", "ipam/ledger", "pkg/cni"}, "the IPAM plugin"},
@@ -44,7 +46,7 @@ var layers = []struct {
 	{"ipam/datastore/kubernetes", []string{"ipam/datastore"}, "a backend"},
 
 	{"pkg/acd", []string{"pkg/rtnl"}, "raw sockets on a link"},
-	{"pkg/nftables", []string{"pkg/netns", "pkg/reconciler", "pkg/rtnl"}, "the agent's table"},
+	{"pkg/nftables", []string{"pkg/link", "pkg/netns", "pkg/reconciler", "pkg/rtnl"}, "all nftables tables, and the sysctl that masquerading needs"},
 	{"pkg/vxlan", []string{"pkg/link", "pkg/netns", "pkg/reconciler", "pkg/routetable", "pkg/rtnl"}, "VXLAN devices, and the entries that lead to peers"},
 	{"pkg/routetable", []string{"pkg/netns", "pkg/reconciler", "pkg/rtnl"}, "routes as desired state"},
 	{"pkg/link", []string{"pkg/netns", "pkg/rtnl"}, "creates and configures links, and filters what a VLAN or segment may send"},
@@ -137,8 +139,9 @@ func TestLibraries(t *testing.T) {
 		reason    string
 	}{
 		{"github.com/vishvananda/netlink", []string{"pkg/rtnl", "pkg/link", "pkg/guard", "pkg/routetable", "pkg/vxlan", "plugins/networks", "pkg/testutil"},
-			"the kernel packages, and netlink messages of nftables"},
-		{"sigs.k8s.io/knftables", []string{"pkg/nftables"}, "it runs nft, for which a plugin has no time"},
+			"the kernel packages"},
+		{"github.com/google/nftables", []string{"pkg/nftables"}, "one writer of nftables"},
+		{"github.com/j-keck/arping", []string{"pkg/acd/announce"}, "it waits 5 to 20 ms for each address, for which only the agent has time"},
 		{"go.etcd.io/bbolt", []string{"ipam/ledger"}, "one way into the ledger"},
 		{"go.etcd.io/etcd", []string{"ipam/datastore/etcd"}, "12 MB, and 16 ms at each start"},
 		{"github.com/containerd", []string{"pkg/agent/containerd"}, "garbage collection and network policies ask which containers exist"},

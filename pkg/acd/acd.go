@@ -201,19 +201,21 @@ func (p *Prober) IgnoreProbesFrom(host net.HardwareAddr) { copy(p.host[:], host)
 // Announce announces to the neighbours that the addresses are at this interface: by gratuitous ARP in
 // request and in reply form, since some hosts accept only one of them, or by an unsolicited
 // neighbour advertisement with the override flag. It goes on after an error and joins them.
-//
-// arping.GratuitousArpOverIface would send the request form, from a socket of its own; closing
-// that takes longer than the rest of an ADD (see release).
-func (p *Prober) Announce() error {
+func (p *Prober) Announce() error { return p.announce(arpAnnouncement, arpReply) }
+
+// Advertise is Announce without the request form of gratuitous ARP, for a caller that sends this itself.
+func (p *Prober) Advertise() error { return p.announce(arpReply) }
+
+func (p *Prober) announce(arpForms ...func(mac, netip.Addr) []byte) error {
 	p.assigned = true
 	var errs []error
 	for _, a := range p.addrs {
-		frames := [][]byte{arpAnnouncement(p.mac, a), arpReply(p.mac, a)}
+		forms := arpForms
 		if a.Is6() {
-			frames = [][]byte{ndAdvertisement(p.mac, a)}
+			forms = []func(mac, netip.Addr) []byte{ndAdvertisement}
 		}
-		for _, f := range frames {
-			if err := p.port.send(f); err != nil {
+		for _, frame := range forms {
+			if err := p.port.send(frame(p.mac, a)); err != nil {
 				errs = append(errs, fmt.Errorf("announce %s on %q: %w", a, p.from, err))
 			}
 		}

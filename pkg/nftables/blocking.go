@@ -3,13 +3,18 @@ package nftables
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"os"
 	"os/exec"
+	"reflect"
 	"slices"
 	"strings"
+	"time"
+
+	"github.com/google/nftables"
+	"github.com/google/nftables/expr"
+	"golang.org/x/sys/unix"
 
 	"github.com/underlay-cni/underlay/pkg/netns"
 )
@@ -28,6 +33,8 @@ type BlockingChain struct {
 	// MarkAccepted: marked packets pass already.
 	MarkAccepted bool
 
+	// native is the chain, unless it belongs to an iptables program.
+	native *nftables.Chain
 	// checkErr is why it is unknown whether marked packets pass.
 	checkErr error
 }
@@ -41,11 +48,14 @@ func (c BlockingChain) String() string {
 
 // FindBlockingChains finds the blocking chains in the namespace ns; nil means that of the calling thread. It
 // looks at the base chains of nftables, among them those of firewalld and those that Docker makes
-// with iptables-nft, and at FORWARD of legacy iptables, which nft does not show. Rules that drop
+// with iptables-nft, and at FORWARD of legacy iptables, which are not in nftables. Rules that drop
 // some packets only are left out: they may have reasons.
 func FindBlockingChains(ctx context.Context, ns *netns.NS) (found []BlockingChain, err error) {
 	err = ns.Do(func() error {
-		found, err = findNFT(ctx)
+		err := connect(nil, func(c *nftables.Conn) (err error) {
+			found, err = findNFT(ctx, c)
+			return err
+		})
 		legacy, lerr := findLegacy(ctx)
 		found = append(found, legacy...)
 		return errors.Join(err, lerr)
@@ -56,7 +66,8 @@ func FindBlockingChains(ctx context.Context, ns *netns.NS) (found []BlockingChai
 	return found, err
 }
 
-// Fix runs the command, unless marked packets pass already.
+// Fix adds the rule of the command, unless marked packets pass already. It runs the command only if the chain belongs to an
+// iptables program.
 func (c BlockingChain) Fix(ctx context.Context, ns *netns.NS) error {
 	if c.checkErr != nil {
 		return c.checkErr // the rule may exist, and the command would add it again
@@ -64,107 +75,93 @@ func (c BlockingChain) Fix(ctx context.Context, ns *netns.NS) error {
 	if c.MarkAccepted {
 		return nil
 	}
+	if c.native != nil {
+		return connect(ns, func(conn *nftables.Conn) error {
+			conn.InsertRule(&nftables.Rule{Table: c.native.Table, Chain: c.native, Exprs: acceptMarked()})
+			return conn.Flush()
+		})
+	}
 	return ns.Do(func() error {
 		_, err := run(ctx, c.Command...)
 		return err
 	})
 }
 
-// baseChain is a base chain as nft lists it (libnftables-json(5)).
-type baseChain struct {
-	Family, Table, Name, Hook, Policy string
+// acceptMarked is "meta mark and 0x1000 != 0 accept".
+func acceptMarked() []expr.Any {
+	return slices.Concat(hasBit(&expr.Meta{Key: expr.MetaKeyMARK, Register: 1}, mark), accept())
 }
 
-func findNFT(ctx context.Context) (found []BlockingChain, err error) {
-	listing, err := run(ctx, "nft", "--json", "list", "chains")
+// findNFT finds the blocking chains of nftables. It goes on after a chain whose rules it cannot read.
+func findNFT(ctx context.Context, conn *nftables.Conn) (found []BlockingChain, err error) {
+	chains, err := conn.ListChains()
 	if err != nil {
 		return nil, err
 	}
-	chains, err := parseChains([]byte(listing))
-	if err != nil {
-		return nil, err
+	families := map[nftables.TableFamily]string{
+		nftables.TableFamilyIPv4: "ip", nftables.TableFamilyIPv6: "ip6", nftables.TableFamilyINet: "inet",
 	}
+	var errs []error
 	for _, c := range chains {
-		if c.Hook != "forward" || !slices.Contains([]string{"ip", "ip6", "inet"}, c.Family) {
+		if c.Hooknum == nil || *c.Hooknum != unix.NF_INET_FORWARD || families[c.Table.Family] == "" {
 			continue
 		}
-		where := []string{c.Family, c.Table, c.Name}
+		where := []string{families[c.Table.Family], c.Table.Name, c.Name}
 		b := BlockingChain{Name: strings.Join(where, " ") + " (nft)"}
-		if c.Policy != "drop" {
-			rules, err := run(ctx, slices.Concat([]string{"nft", "--json", "list", "chain"}, where)...)
-			if err != nil {
-				return found, err
-			}
-			if drops, err := endsInDrop([]byte(rules)); err != nil {
-				return found, err
-			} else if !drops {
-				continue
-			}
+		rules, err := conn.GetRules(c.Table, c)
+		if err != nil {
+			err = fmt.Errorf("chain %s: %w", b.Name, err)
+			errs = append(errs, err)
+		}
+		if (c.Policy == nil || *c.Policy != nftables.ChainPolicyDrop) && !endsInDrop(rules) {
+			continue
 		}
 		if program := iptablesOf(ctx, c); program != "" {
-			docker := slices.ContainsFunc(chains, func(o baseChain) bool {
-				return o.Family == c.Family && o.Table == c.Table && o.Name == dockerUser
-			})
+			docker := slices.ContainsFunc(chains, func(o *nftables.Chain) bool { return *o.Table == *c.Table && o.Name == dockerUser })
 			b.useIPTables(ctx, docker, program)
 		} else {
-			b.Command = slices.Concat([]string{"nft", "insert", "rule"}, where, []string{"meta", "mark", "and", fmt.Sprintf("%#x", mark), "!=", "0", "accept"})
-			rules, err := run(ctx, slices.Concat([]string{"nft", "list", "chain"}, where)...)
-			if err != nil {
-				return found, err
-			}
-			b.MarkAccepted = strings.Contains(rules, fmt.Sprintf("meta mark & 0x%08x != 0x00000000 accept", mark))
+			b.Command = slices.Concat([]string{"nft", "insert", "rule"}, where,
+				[]string{"meta", "mark", "and", fmt.Sprintf("%#x", mark), "!=", "0", "accept"})
+			b.MarkAccepted = slices.ContainsFunc(rules, func(r *nftables.Rule) bool { return reflect.DeepEqual(r.Exprs, acceptMarked()) })
+			b.native, b.checkErr = c, err
 		}
 		found = append(found, b)
 	}
-	return found, nil
-}
-
-func parseChains(listing []byte) (out []baseChain, err error) {
-	var list struct {
-		Objects []struct{ Chain *baseChain } `json:"nftables"`
-	}
-	if err := json.Unmarshal(listing, &list); err != nil {
-		return nil, fmt.Errorf("nft list chains: %w", err)
-	}
-	for _, o := range list.Objects {
-		if o.Chain != nil {
-			out = append(out, *o.Chain)
-		}
-	}
-	return out, nil
+	return found, errors.Join(errs...)
 }
 
 // endsInDrop reports whether the last rule of a chain drops or rejects all packets.
-func endsInDrop(listing []byte) (bool, error) {
-	type statement = map[string]json.RawMessage // one key: what it does
-	var list struct {
-		Objects []struct{ Rule *struct{ Expr []statement } } `json:"nftables"`
+func endsInDrop(rules []*nftables.Rule) bool {
+	if len(rules) == 0 {
+		return false
 	}
-	if err := json.Unmarshal(listing, &list); err != nil {
-		return false, fmt.Errorf("nft list chain: %w", err)
-	}
-	if len(list.Objects) == 0 || list.Objects[len(list.Objects)-1].Rule == nil {
-		return false, nil
-	}
-	for _, s := range list.Objects[len(list.Objects)-1].Rule.Expr {
-		switch {
-		case s["counter"] != nil, s["log"] != nil:
-		case s["drop"] != nil, s["reject"] != nil:
-			return true, nil
-		case s["xt"] != nil: // an iptables target that nftables has no statement for
-			return strings.Contains(string(s["xt"]), `"REJECT"`), nil
+	for _, e := range rules[len(rules)-1].Exprs {
+		switch e := e.(type) {
+		case *expr.Counter, *expr.Log:
+		case *expr.Match: // of iptables
+			if e.Name != "comment" {
+				return false
+			}
+		case *expr.Verdict:
+			return e.Kind == expr.VerdictDrop
+		case *expr.Reject:
+			return true
+		case *expr.Target: // of iptables
+			return e.Name == "REJECT"
 		default:
-			return false, nil
+			return false
 		}
 	}
-	return false, nil
+	return false
 }
 
-// iptablesOf is the iptables program that a chain belongs to; "" for none. If there is one, nft must not add the rule: iptables 1.8.7 lists it
-// without the mark, and saves one that accepts all packets.
-func iptablesOf(ctx context.Context, c baseChain) string {
-	program := map[string]string{"ip": "iptables-nft", "ip6": "ip6tables-nft"}[c.Family]
-	if program == "" || c.Table != "filter" || c.Name != "FORWARD" {
+// iptablesOf is the iptables program that a chain belongs to; "" for none. If there is one, it has to add the rule:
+// iptables 1.8.7 lists a rule of nftables without the mark, and saves one that accepts all packets.
+func iptablesOf(ctx context.Context, c *nftables.Chain) string {
+	program := map[nftables.TableFamily]string{
+		nftables.TableFamilyIPv4: "iptables-nft", nftables.TableFamilyIPv6: "ip6tables-nft",
+	}[c.Table.Family]
+	if program == "" || c.Table.Name != "filter" || c.Name != "FORWARD" {
 		return ""
 	}
 	// The container image always has this program, which fails if the host does not have it.
@@ -224,6 +221,9 @@ func (c *BlockingChain) useIPTables(ctx context.Context, docker bool, program ..
 		c.checkErr = err
 	}
 }
+
+// timeout limits each call of iptables, which waits for the lock of other programs.
+const timeout = 10 * time.Second
 
 // run runs a program and returns what it prints.
 func run(ctx context.Context, words ...string) (string, error) {

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -48,6 +49,22 @@ func TestBlockingChains(t *testing.T) {
 			name:   "firewalld",
 			script: "nft 'add table inet firewalld; add chain inet firewalld filter_FORWARD { type filter hook forward priority filter + 10; }; add rule inet firewalld filter_FORWARD ct state invalid drop; add rule inet firewalld filter_FORWARD log reject with icmpx type admin-prohibited'",
 			want:   []string{"inet firewalld filter_FORWARD (nft) drops what our table accepts; run: nft insert rule inet firewalld filter_FORWARD meta mark and 0x1000 != 0 accept"},
+		},
+		{
+			name: "rules of many kinds",
+			script: `nft 'table inet fw { set seen { type ipv4_addr; flags dynamic; }; chain other { }
+				chain f1 { type filter hook forward priority 0;
+				ct state vmap { established : jump other, invalid : drop }; ct original ip daddr 192.0.2.1 return
+				tcp flags syn tcp option maxseg size set rt mtu; fib saddr . iif oif missing drop; meta mark set meta mark << 1
+				ip dscp cs1 limit rate 5/second log prefix "x" drop; add @seen { ip saddr counter }; iifname "e*" tcp dport 1-9 drop
+				counter drop; }; }'`,
+			want: []string{"inet fw f1 (nft) drops what our table accepts; run: nft insert rule inet fw f1 meta mark and 0x1000 != 0 accept"},
+		},
+		{
+			name: "matches of iptables",
+			script: `iptables-nft -A FORWARD -m conntrack --ctstate INVALID -m addrtype --dst-type LOCAL -p tcp --dport 80 -j DROP
+				iptables-nft -A FORWARD -m comment --comment last -j DROP`,
+			want: []string{"ip filter FORWARD (nft) drops what our table accepts; run: iptables-nft -I FORWARD -m mark --mark 0x1000/0x1000 -j ACCEPT"},
 		},
 		{
 			name: "both", script: "iptables-nft -P FORWARD DROP; iptables-nft -N DOCKER-USER\n" + fw,
@@ -101,33 +118,39 @@ func (s space) drops(t testing.TB) []string {
 	return out
 }
 
-// The output of nft is either parsed completely or returns an error.
-func FuzzParse(f *testing.F) {
-	f.Add([]byte(`{"nftables": [{"table": {"name": "underlay"}}, {"set": {"name": "forward4", "elem": [{"prefix": {"addr": "10.0.0.0", "len": 8}}, "192.0.2.1", 8472, {"range": ["a", "b"]}]}},
-		{"chain": {"name": "forward"}}, {"rule": {"chain": "forward", "comment": "x #1"}}, {"map": {"name": "m"}}]}`))
-	f.Fuzz(func(t *testing.T, listing []byte) {
-		c, err := parseTable(listing)
-		if err != nil {
-			return
-		}
-		// Any parsed table can be compared with the desired one.
-		_, elements := c.table().split()
-		if len(elements) == 0 && c.table() == all.table() {
-			t.Errorf("%q is everything", listing)
-		}
-	})
+// TestWithoutPrograms: the table is written, and a chain of nftables is found and gets its rule, on a host without nft.
+func TestWithoutPrograms(t *testing.T) {
+	s := newSpace(t)
+	s.sh(t, "nft 'add table inet fw; add chain inet fw f1 { type filter hook forward priority 0; policy drop; }'")
+	path := os.Getenv("PATH")
+	t.Setenv("PATH", t.TempDir())
+	must(t, s.reconciler(t, Config{}).Apply(t.Context(), all))
+	found, err := FindBlockingChains(t.Context(), s.ns)
+	if err != nil || len(found) != 1 {
+		t.Fatalf("found %v, %v", found, err)
+	}
+	must(t, found[0].Fix(t.Context(), s.ns))
+	if err := (BlockingChain{Command: []string{"iptables-nft"}}).Fix(t.Context(), nil); !errors.Is(err, exec.ErrNotFound) {
+		t.Errorf("without iptables: %v", err)
+	}
+	t.Setenv("PATH", path)
+	if diff := cmp.Diff(allShown, withoutSums(s.shows(t))); diff != "" {
+		t.Errorf("(-want +got):\n%s", diff)
+	}
+	if got := s.sh(t, "nft list table inet fw"); !strings.Contains(got, "meta mark & 0x00001000 != 0x00000000 accept") {
+		t.Errorf("no rule was added:\n%s", got)
+	}
 }
 
-func TestWithoutNft(t *testing.T) {
-	t.Setenv("PATH", t.TempDir())
-	if _, err := FindBlockingChains(t.Context(), nil); err == nil || !strings.HasPrefix(err.Error(), "find chains that drop forwarded packets: nft") {
-		t.Errorf("got %v", err)
-	}
-	if _, err := New(Config{}); err == nil || !strings.HasPrefix(err.Error(), "nftables: ") {
-		t.Errorf("got %v", err)
-	}
-	if err := (BlockingChain{Command: []string{"iptables-nft"}}).Fix(t.Context(), nil); err == nil || errors.Unwrap(err) == nil {
-		t.Errorf("got %v", err)
+// TestCommand: the rule that an administrator adds with the command is recognised.
+func TestCommand(t *testing.T) {
+	t.Parallel()
+	s := newSpace(t)
+	s.sh(t, "nft 'add table inet fw; add chain inet fw f1 { type filter hook forward priority 0; policy drop; }'")
+	_, command, _ := strings.Cut(s.drops(t)[0], "run: ")
+	s.sh(t, command)
+	if diff := cmp.Diff([]string{"inet fw f1 (nft) drops by default, and lets marked packets pass"}, s.drops(t)); diff != "" {
+		t.Errorf("(-want +got):\n%s", diff)
 	}
 }
 
@@ -190,19 +213,4 @@ func TestLegacy(t *testing.T) {
 			t.Errorf("last rule %s: %v", last, found)
 		}
 	}
-}
-
-// The output of nft is either parsed completely or returns an error.
-func FuzzParseChains(f *testing.F) {
-	f.Add([]byte(`{"nftables": [{"metainfo": {}}, {"chain": {"family": "ip", "table": "filter", "name": "FORWARD", "hook": "forward", "policy": "drop"}}]}`))
-	f.Add([]byte(`{"nftables": [{"chain": {}}, {"rule": {"expr": [{"counter": {}}, {"drop": null}]}}, {"rule": null}]}`))
-	f.Fuzz(func(t *testing.T, listing []byte) {
-		chains, err := parseChains(listing)
-		if err != nil && len(chains) > 0 {
-			t.Errorf("%v, %v", chains, err)
-		}
-		if ends, err := endsInDrop(listing); ends && err != nil {
-			t.Errorf("policy drop, but found %v", err)
-		}
-	})
 }

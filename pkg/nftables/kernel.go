@@ -2,139 +2,232 @@ package nftables
 
 import (
 	"context"
-	"encoding/json"
+	"errors"
 	"fmt"
-	"maps"
 	"slices"
 	"strings"
-	"time"
 
+	"github.com/google/nftables"
+	"github.com/google/nftables/expr"
+	"github.com/mdlayher/netlink"
 	"golang.org/x/sys/unix"
-	"sigs.k8s.io/knftables"
 
 	"github.com/underlay-cni/underlay/pkg/netns"
 	"github.com/underlay-cni/underlay/pkg/reconciler"
 	"github.com/underlay-cni/underlay/pkg/rtnl"
 )
 
-// timeout limits each call of nft: the callers of a Reconciler wait for it.
-const timeout = 10 * time.Second
+// ErrUnsupported is returned if the kernel has no nftables.
+var ErrUnsupported = errors.New("the kernel has no nftables; it needs the module nf_tables (CONFIG_NF_TABLES_INET)")
 
-// host is the kernel of a namespace. nft acts in that of the thread that starts it.
+// dial opens a netlink socket in ns; nil means the namespace of the calling thread. Calls on the socket do not wait for other
+// programs. The caller closes it with CloseLasting.
+func dial(ns *netns.NS) (c *nftables.Conn, err error) {
+	err = ns.Do(func() error {
+		c, err = nftables.New(nftables.AsLasting(), nftables.WithSockOptions(prepare))
+		return err
+	})
+	if errors.Is(err, unix.EPROTONOSUPPORT) {
+		return nil, ErrUnsupported
+	}
+	return c, err
+}
+
+// prepare checks a new socket and sets its buffers. It closes the socket after an error.
+func prepare(c *netlink.Conn) error {
+	// A transaction is one datagram. Each address takes up to 28 bytes, so 5,000 nodes exceed the default of 208 KiB.
+	const bufferBytes = 64 << 20
+	// The library passes the descriptor to select(2), and would panic.
+	const fdSetSize = 1024
+	var fd uintptr
+	raw, err := c.SyscallConn()
+	if err == nil {
+		err = errors.Join(raw.Control(func(n uintptr) { fd = n }), c.SetWriteBuffer(bufferBytes), c.SetReadBuffer(bufferBytes))
+	}
+	if fd >= fdSetSize {
+		err = fmt.Errorf("open a socket for nftables: the process has %d files open or more: %w", fdSetSize, unix.EMFILE)
+	}
+	if err != nil {
+		c.Close()
+	}
+	return err
+}
+
+// connect calls f with a socket of dial.
+func connect(ns *netns.NS, f func(*nftables.Conn) error) error {
+	c, err := dial(ns)
+	if err != nil {
+		return err
+	}
+	defer c.CloseLasting()
+	return f(c)
+}
+
+// inetTables lists the tables of the family inet. The error may be ErrUnsupported.
+func inetTables(c *nftables.Conn) ([]*nftables.Table, error) {
+	tables, err := c.ListTablesOfFamily(nftables.TableFamilyINet)
+	if errors.Is(err, unix.EOPNOTSUPP) || errors.Is(err, unix.EINVAL) { // nfnetlink has no such subsystem
+		return nil, ErrUnsupported
+	}
+	return tables, err
+}
+
+// deleteTable adds to the transaction that a table is deleted if it exists.
+func deleteTable(c *nftables.Conn, t *nftables.Table) {
+	c.AddTable(t) // Linux before 6.3 has no "destroy"
+	c.DelTable(t)
+}
+
+// addChain adds a chain with its rules to the transaction.
+func addChain(c *nftables.Conn, t *nftables.Table, ch chain) {
+	added := c.AddChain(&nftables.Chain{Table: t, Name: ch.name, Type: ch.kind, Hooknum: &ch.hook, Priority: &ch.priority})
+	for _, r := range ch.rules {
+		c.AddRule(&nftables.Rule{Table: t, Chain: added, Exprs: r.exprs, UserData: r.userData()})
+	}
+}
+
+// host is the kernel of a namespace. It keeps its socket, which works however many files the process opens later.
 type host struct {
-	nft knftables.Interface
-	ns  *netns.NS
+	ns   *netns.NS
+	conn *nftables.Conn
 }
 
 func openHost(ns *netns.NS) (*host, error) {
-	h := &host{ns: ns}
-	err := ns.Do(func() (err error) {
-		h.nft, err = knftables.New(family, name)
-		return err
-	})
-	return h, err
+	c, err := dial(ns)
+	if err != nil {
+		return nil, err
+	}
+	if _, err := inetTables(c); err != nil {
+		return nil, errors.Join(err, c.CloseLasting())
+	}
+	return &host{ns, c}, nil
 }
 
 // Change implements Kernel.
-func (h *host) Change(ctx context.Context, changes []reconciler.Change[table]) (errs []error, err error) {
-	ctx, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
-	err = h.ns.Do(func() error {
-		for _, c := range changes {
-			errs = append(errs, h.change(ctx, c))
-		}
-		return nil
-	})
-	return errs, err
+func (h *host) Change(_ context.Context, changes []reconciler.Change[table]) (errs []error, err error) {
+	for _, c := range changes {
+		errs = append(errs, write(h.conn, c))
+	}
+	return errs, nil
 }
 
-func (h *host) change(ctx context.Context, c reconciler.Change[table]) error {
-	if c.Op == reconciler.Delete {
-		tx := h.nft.NewTransaction()
-		tx.Delete(&knftables.Table{})
-		if err := h.nft.Run(ctx, tx); err != nil && !knftables.IsNotFound(err) {
-			return err
-		}
+// write makes a change in one transaction.
+func write(c *nftables.Conn, change reconciler.Change[table]) error {
+	// If this fails, the table has changed meanwhile. A new table works always.
+	if change.Op == reconciler.Replace && change.Old.frame == change.New.frame && writeElements(c, change.Old, change.New) {
 		return nil
 	}
-	frame, elements := c.New.split()
-	if c.Op == reconciler.Replace {
-		if oldFrame, old := c.Old.split(); oldFrame == frame {
-			tx := h.nft.NewTransaction()
-			for _, e := range without(old, elements) {
-				tx.Delete(e)
-			}
-			for _, e := range without(elements, old) {
-				tx.Add(e)
-			}
-			if h.nft.Run(ctx, tx) == nil {
-				return nil
-			}
-			// The table has changed meanwhile, or the kernel refuses a prefix beside one that overlaps
-			// it. A new table works always.
-		}
+	t := inetTable(name)
+	deleteTable(c, t)
+	if change.Op == reconciler.Delete {
+		return c.Flush()
 	}
-	tx := h.nft.NewTransaction()
-	tx.Add(&knftables.Table{})
-	tx.Delete(&knftables.Table{})
-	tx.Add(&knftables.Table{})
+	c.AddTable(t)
+	elements := change.New.without(table{})
 	for _, s := range sets() {
-		if c.New.has("set", s.Name) {
-			tx.Add(s)
+		if strings.Contains(change.New.frame, setLine(s.key)) {
+			_ = c.AddSet(s.Set, elements[s.key]) // Flush returns the error, too
 		}
-	}
-	for _, m := range tableMaps() {
-		if c.New.has("set", m.Name) {
-			tx.Add(m)
-		}
-	}
-	for _, e := range without(elements, nil) {
-		tx.Add(e)
 	}
 	for _, ch := range chains() {
-		if !c.New.has("chain", ch.name) {
+		if strings.Contains(change.New.frame, ch.line()) {
+			addChain(c, t, ch)
+		}
+	}
+	return c.Flush()
+}
+
+// writeElements changes the elements of sets in one transaction, and reports whether it has succeeded.
+func writeElements(c *nftables.Conn, from, to table) bool {
+	deleted, added, all := from.without(to), to.without(from), to.without(table{})
+	if len(deleted[vnis])+len(added[vnis]) > 0 {
+		return false // an anonymous set is constant
+	}
+	for _, s := range sets() {
+		switch {
+		case len(deleted[s.key])+len(added[s.key]) == 0:
+		case s.Interval: // the start and the end of an interval are two elements, which cannot change alone
+			c.FlushSet(s.Set)
+			_ = c.SetAddElements(s.Set, all[s.key]) // Flush returns the errors, too
+		default:
+			_ = c.SetDeleteElements(s.Set, deleted[s.key])
+			_ = c.SetAddElements(s.Set, added[s.key])
+		}
+	}
+	return c.Flush() == nil
+}
+
+// List implements Kernel.
+func (h *host) List(context.Context) ([]table, error) {
+	t, err := h.conn.ListTableOfFamily(name, nftables.TableFamilyINet)
+	if errors.Is(err, unix.ENOENT) {
+		return nil, nil
+	}
+	var content table
+	if err == nil {
+		content, err = read(h.conn, t)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("read table inet %s: %w", name, err)
+	}
+	return []table{content}, nil
+}
+
+// read reads our chains and sets by their names: a list would include the thousands of other tables. What we never create
+// makes the result differ from any Ruleset.
+func read(c *nftables.Conn, t *nftables.Table) (table, error) {
+	var frame []string
+	objects, vniName := uint32(0), ""
+	for _, want := range chains() {
+		ch, err := c.ListChain(t, want.name)
+		if errors.Is(err, unix.ENOENT) {
+			continue
+		} else if err != nil {
+			return table{}, err
+		}
+		objects++
+		rules, err := c.GetRules(t, ch)
+		if errno := unix.Errno(0); errors.As(err, &errno) {
+			return table{}, err
+		}
+		// Any other error means that the library cannot decode a rule, which is not ours then.
+		if err != nil || ch.Hooknum == nil || ch.Policy == nil || *ch.Policy != nftables.ChainPolicyAccept {
+			frame = append(frame, "foreign chain\n")
 			continue
 		}
-		tx.Add(&knftables.Chain{Name: ch.name, Type: &ch.kind, Hook: &ch.hook, Priority: &ch.priority})
-		for _, r := range ch.rules {
-			tx.Add(&knftables.Rule{Chain: ch.name, Rule: r.text, Comment: knftables.PtrTo(r.fullComment())})
+		frame = append(frame, chainLine(ch.Name, ch.Type, *ch.Hooknum, *ch.Priority))
+		for _, r := range rules {
+			frame = append(frame, ruleLine(r.UserData))
+			for _, e := range r.Exprs {
+				if l, ok := e.(*expr.Lookup); ok && strings.HasPrefix(l.SetName, anonymous) {
+					vniName = l.SetName
+				}
+			}
 		}
 	}
-	return h.nft.Run(ctx, tx)
-}
-
-// without are the elements that are in a and not in b, sorted.
-func without(a, b map[element]bool) (out []*knftables.Element) {
-	only := maps.Clone(a)
-	maps.DeleteFunc(only, func(e element, _ bool) bool { return b[e] })
-	for _, e := range slices.SortedFunc(maps.Keys(only), element.compare) {
-		if key, value, isMap := strings.Cut(e.value, " : "); isMap {
-			out = append(out, &knftables.Element{Map: e.set, Key: []string{key}, Value: []string{value}})
-		} else {
-			out = append(out, &knftables.Element{Set: e.set, Key: []string{e.value}})
+	elements := make(map[string][]nftables.SetElement)
+	for _, s := range sets() {
+		if s.key == vnis {
+			if s.Name = vniName; vniName == "" {
+				continue
+			}
 		}
+		all, err := c.GetSetElements(s.Set)
+		if errors.Is(err, unix.ENOENT) {
+			continue
+		} else if err != nil {
+			return table{}, err
+		}
+		if !s.Anonymous {
+			objects++
+		}
+		frame, elements[s.key] = append(frame, setLine(s.key)), all
 	}
-	return out
-}
-
-// List implements Kernel. It reads the table at once; knftables would start nft for each set.
-func (h *host) List(ctx context.Context) (all []table, err error) {
-	var listing string
-	err = h.ns.Do(func() (err error) {
-		listing, err = run(ctx, "nft", "--json", "list", "table", string(family), name)
-		return err
-	})
-	switch {
-	case err != nil && strings.Contains(err.Error(), "No such file or directory"): // nft has no translations
-		return nil, nil
-	case err != nil:
-		return nil, err
+	// Use counts chains, named sets, counters and the like. A flag may be dormant.
+	if t.Use != objects || t.Flags != 0 {
+		frame = append(frame, "foreign objects or flags\n")
 	}
-	c, err := parseTable([]byte(listing))
-	if err != nil {
-		return nil, fmt.Errorf("nft list table %s: %w", name, err)
-	}
-	return []table{c.table()}, nil
+	return newTable(frame, elements), nil
 }
 
 // groupNFTables is NFNLGRP_NFTABLES of linux/netfilter/nfnetlink.h.
@@ -150,7 +243,7 @@ func (h *host) Watch(ctx context.Context, notify func(reconciler.Event)) error {
 }
 
 // Close implements Kernel.
-func (h *host) Close() {}
+func (h *host) Close() { _ = h.conn.CloseLasting() }
 
 // WatchBlockingChains calls changed at the start, and whenever FindBlockingChains may find other
 // chains, until ctx ends. The kernel does not notify of legacy iptables.
@@ -179,65 +272,4 @@ func isAboutTable(m rtnl.Message) bool {
 	return err != nil || slices.ContainsFunc(attrs, func(a rtnl.Attribute) bool {
 		return a.Type == unix.NFTA_TABLE_NAME && a.String() == name
 	})
-}
-
-// parseTable reads a table as nft lists it (libnftables-json(5)). Objects that we never create
-// make the result differ from any Ruleset.
-func parseTable(listing []byte) (c content, err error) {
-	c = content{chains: make(map[string][]string), sets: make(map[string][]string)}
-	var all struct {
-		Objects []map[string]json.RawMessage `json:"nftables"`
-	}
-	if err := json.Unmarshal(listing, &all); err != nil {
-		return c, err
-	}
-	for _, o := range all.Objects {
-		for kind, raw := range o {
-			var object struct {
-				Name, Chain, Comment string
-				Elem                 []json.RawMessage
-			}
-			if err := json.Unmarshal(raw, &object); err != nil {
-				return c, err
-			}
-			switch kind {
-			case "metainfo", "table":
-			case "chain":
-				rules := c.chains[object.Name]
-				c.chains[object.Name] = rules // so that one without rules is there
-			case "rule":
-				c.chains[object.Chain] = append(c.chains[object.Chain], object.Comment)
-			case "set", "map":
-				c.sets[object.Name] = nil
-				for _, e := range object.Elem {
-					c.sets[object.Name] = append(c.sets[object.Name], elementValue(e))
-				}
-			default:
-				c.sets[kind+"/"+object.Name] = nil
-			}
-		}
-	}
-	return c, nil
-}
-
-// elementValue is an element as it is written: an address, a prefix, a number, or the key and the value of a map.
-func elementValue(raw json.RawMessage) string {
-	var address string
-	if json.Unmarshal(raw, &address) == nil {
-		return address
-	}
-	var pair []string
-	if json.Unmarshal(raw, &pair) == nil {
-		return strings.Join(pair, " : ")
-	}
-	var p struct {
-		Prefix struct {
-			Addr string
-			Len  int
-		}
-	}
-	if json.Unmarshal(raw, &p) == nil && p.Prefix.Addr != "" {
-		return fmt.Sprintf("%s/%d", p.Prefix.Addr, p.Prefix.Len)
-	}
-	return strings.Join(strings.Fields(string(raw)), "")
 }

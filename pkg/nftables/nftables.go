@@ -1,12 +1,13 @@
-// Package nftables keeps the nftables table "underlay" as it is desired: packets from and to our
-// prefixes are accepted and marked, those that leave the cluster are masqueraded, and VXLAN is
-// accepted from known VTEPs only.
+// Package nftables writes all nftables tables of the plugins and the agent. It speaks netlink, and needs no program nft.
 //
-// The table is one object: it is compared as a whole, and the differences are written in one
-// transaction. If only elements of sets differ, only those are written, else the table is
-// recreated. Other tables are never changed; see BlockingChain for those that drop our packets.
+// A Reconciler keeps the agent's table "underlay" as it is desired: packets from and to our prefixes are accepted and marked,
+// those that leave the cluster are masqueraded, and VXLAN is accepted from known VTEPs only. The table is one object: it is
+// compared as a whole, and the differences are written in one transaction. If only elements of named sets differ, only those
+// are written, else the table is recreated.
 //
-// It needs the program nft.
+// Masquerade adds a table for each subnet that is masqueraded without an agent.
+//
+// Tables of others are changed only by BlockingChain.Fix.
 package nftables
 
 import (
@@ -78,7 +79,7 @@ type Reconciler struct {
 	core *reconciler.Reconciler[struct{}, table]
 }
 
-// New returns a Reconciler, or an error if there is no nft. It writes nothing before the first
+// New returns a Reconciler. The error wraps ErrUnsupported if the kernel has no nftables. It writes nothing before the first
 // Apply.
 func New(cfg Config) (*Reconciler, error) {
 	h, err := openHost(cfg.Netns)
@@ -92,7 +93,7 @@ func New(cfg Config) (*Reconciler, error) {
 // the table is as before.
 func (r *Reconciler) Apply(ctx context.Context, desired Ruleset) error {
 	var all []reconciler.Desired[table]
-	if t := desired.table(); t != "" {
+	if t := desired.table(); t != (table{}) {
 		all = append(all, reconciler.Desired[table]{Object: t})
 	}
 	return r.core.Apply(ctx, all)

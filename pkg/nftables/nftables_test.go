@@ -4,15 +4,15 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/netip"
 	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/google/go-cmp/cmp"
 	"github.com/google/go-cmp/cmp/cmpopts"
+	"golang.org/x/sys/unix"
 	"pgregory.net/rapid"
-	"sigs.k8s.io/knftables"
 
 	"github.com/underlay-cni/underlay/pkg/reconciler"
 	"github.com/underlay-cni/underlay/pkg/testutil"
@@ -31,90 +31,85 @@ var all = Ruleset{
 
 const allShown = `table inet underlay {
 	set forward4 {
-		typeof ip saddr
+		type ipv4_addr
 		flags interval
 		elements = { 10.5.0.0/16, 10.6.0.0/25,
 			     10.6.0.128/26, 10.7.0.1 }
 	}
 
 	set forward6 {
-		typeof ip6 saddr
+		type ipv6_addr
 		flags interval
 		elements = { 2001:db8:5::/48 }
 	}
 
 	set masquerade4 {
-		typeof ip saddr
+		type ipv4_addr
 		flags interval
 		elements = { 10.5.1.0/26 }
 	}
 
 	set masquerade6 {
-		typeof ip6 saddr
+		type ipv6_addr
 		flags interval
 		elements = { 2001:db8:5:1::/64 }
 	}
 
 	set services4 {
-		typeof ip saddr
+		type ipv4_addr
 		flags interval
 		elements = { 10.96.0.0/16 }
 	}
 
 	set services6 {
-		typeof ip6 saddr
+		type ipv6_addr
 		flags interval
 		elements = { fd00:96::/112 }
 	}
 
 	set clients4 {
-		typeof ip saddr
+		type ipv4_addr
 		flags interval
 		elements = { 192.0.2.0/24 }
 	}
 
 	set clients6 {
-		typeof ip6 saddr
+		type ipv6_addr
 		flags interval
 	}
 
 	set nodes4 {
-		typeof ip saddr
+		type ipv4_addr
 		elements = { 192.0.2.1, 192.0.2.2 }
 	}
 
 	set nodes6 {
-		typeof ip6 saddr
+		type ipv6_addr
 		elements = { 2001:db8::1 }
 	}
 
 	set vteps4 {
-		typeof ip saddr
+		type ipv4_addr
 		elements = { 192.0.2.1, 192.0.2.2 }
 	}
 
 	set vteps6 {
-		typeof ip6 saddr
+		type ipv6_addr
 	}
 
 	set ports {
-		typeof udp dport
+		type inet_service
 		elements = { 4789, 8472 }
 	}
 
-	set vnis {
-		typeof tcp sequence
-		elements = { 1792, 1280256 }
-	}
-
 	map shims4 {
-		typeof oifname : ip saddr
+		type ifname : ipv4_addr
 		elements = { "ulh1" : 192.0.2.1,
 			     "ulh2" : 198.51.100.1 }
 	}
 
 	map shims6 {
-		typeof oifname : ip6 saddr
+		type ifname : ipv6_addr
 		elements = { "ulh1" : 2001:db8::1 }
 	}
 
@@ -156,20 +151,20 @@ const allShown = `table inet underlay {
 		meta l4proto != udp accept comment "all but UDP #"
 		ip saddr @vteps4 accept comment "UDP of a node #"
 		ip6 saddr @vteps6 accept comment "UDP of a node, IPv6 #"
-		udp dport @ports @th,96,32 @vnis drop comment "VXLAN of an unknown host #"
+		udp dport @ports @th,96,24 { 7, 5001 } drop comment "VXLAN of an unknown host #"
 	}
 }
 `
 
 const forwardShown = `table inet underlay {
 	set forward4 {
-		typeof ip saddr
+		type ipv4_addr
 		flags interval
 		elements = { 10.5.0.0/16 }
 	}
 
 	set forward6 {
-		typeof ip6 saddr
+		type ipv6_addr
 		flags interval
 	}
 
@@ -282,6 +277,10 @@ func TestRun(t *testing.T) {
 		{"a set is flushed", "nft flush set inet underlay forward4"},
 		{"a rule is added", "nft insert rule inet underlay forward drop"},
 		{"a map is added", "nft 'add map inet underlay m { typeof ip saddr : verdict; }'"},
+		{"a chain is added", "nft 'add chain inet underlay c { type filter hook input priority 0; policy drop; }'"},
+		{"a counter is added", "nft add counter inet underlay c"},
+		{"a policy is changed", "nft 'add chain inet underlay input { policy drop; }'"},
+		{"the table is dormant", "nft 'add table inet underlay { flags dormant; }'"},
 		{"nftables.service", "nft 'flush ruleset; table inet filter { chain input { type filter hook input priority 0; }; }'"},
 	}
 	for _, tt := range tests {
@@ -311,12 +310,60 @@ func TestRun(t *testing.T) {
 	}
 }
 
-// hangingNFT is an nft that never ends.
-type hangingNFT struct{ knftables.Interface }
+// TestReload: nft loads its own listing of the table, as an administrator's "nft list ruleset > /etc/nftables.conf" needs.
+func TestReload(t *testing.T) {
+	t.Parallel()
+	s := newSpace(t)
+	r := s.reconciler(t, Config{})
+	for _, want := range []Ruleset{all, {Forward: prefixes("0.0.0.0/0 ff00::/8"), VNIs: []int{1, 1<<24 - 1}}} {
+		must(t, r.Apply(t.Context(), want))
+		s.wantReload(t)
+	}
+}
 
-func (hangingNFT) Run(ctx context.Context, _ *knftables.Transaction) error {
-	<-ctx.Done()
-	return ctx.Err()
+// TestManyNodes: the sets of 5,000 nodes fit neither into one netlink attribute nor into the default buffer of a socket.
+func TestManyNodes(t *testing.T) {
+	t.Parallel()
+	const nodes = 5000
+	s := newSpace(t)
+	r := s.reconciler(t, Config{})
+	want := all
+	for round, first := range [][]netip.Addr{addrs("198.18.0.1 2001:db8:a::1"), addrs("198.19.0.1 2001:db8:b::1")} {
+		want.Nodes = nil
+		for _, a := range first {
+			for range nodes {
+				want.Nodes, a = append(want.Nodes, a), a.Next()
+			}
+		}
+		want.VTEPs = want.Nodes
+		start := time.Now()
+		must(t, r.Apply(t.Context(), want))
+		t.Logf("round %d: %v", round, time.Since(start))
+		shown := s.shows(t)
+		for prefix, wantCount := range map[string]int{
+			"198.18.": 2 * nodes * (1 - round), "2001:db8:a::": 2 * nodes * (1 - round),
+			"198.19.": 2 * nodes * round, "2001:db8:b::": 2 * nodes * round,
+		} {
+			if got := strings.Count(shown, prefix); got != wantCount {
+				t.Errorf("round %d: %d elements begin with %s, want %d", round, got, prefix, wantCount)
+			}
+		}
+	}
+}
+
+// TestManyFiles: with 1,024 open files the table is still written, and a new socket is an error, not a panic of the library.
+func TestManyFiles(t *testing.T) {
+	s := newSpace(t)
+	r := s.reconciler(t, Config{})
+	for range 1024 {
+		fd, err := unix.Open("/dev/null", unix.O_RDONLY|unix.O_CLOEXEC, 0)
+		must(t, err)
+		defer unix.Close(fd)
+	}
+	must(t, r.Apply(t.Context(), all))
+	if _, err := FindBlockingChains(t.Context(), s.ns); !errors.Is(err, unix.EMFILE) {
+		t.Errorf("FindBlockingChains: %v", err)
+	}
 }
 
 // TestTimeout: a program that hangs is ended, so that callers do not wait forever.
@@ -325,12 +372,6 @@ func TestTimeout(t *testing.T) {
 	if _, err := run(t.Context(), "sleep", "60"); !errors.Is(err, context.DeadlineExceeded) {
 		t.Errorf("read: %v", err)
 	}
-	synctest.Test(t, func(t *testing.T) {
-		h := host{nft: hangingNFT{knftables.NewFake(family, name)}}
-		if errs, err := h.Change(t.Context(), []reconciler.Change[table]{{Op: reconciler.Delete}}); !errors.Is(errors.Join(append(errs, err)...), context.DeadlineExceeded) {
-			t.Errorf("change: %v, %v", errs, err)
-		}
-	})
 }
 
 // TestRandom: after any sequence of desired states and foreign changes, the kernel has
@@ -344,6 +385,7 @@ func TestRandom(t *testing.T) {
 	real := s.reconciler(t, Config{Options: reconciler.Options{MaxRetry: 1}})
 	kernel, err := openHost(s.ns)
 	must(t, err)
+	defer kernel.Close()
 	// All runs use the same kernel state, so each begins with the result of the previous
 	// one.
 	rapid.Check(t, func(rt *rapid.T) {
@@ -366,10 +408,10 @@ func TestRandom(t *testing.T) {
 		there, err := kernel.List(t.Context())
 		must(t, err)
 		var desired []table
-		if t := want.table(); t != "" {
+		if t := want.table(); t != (table{}) {
 			desired = append(desired, t)
 		}
-		if diff := cmp.Diff(desired, there, cmpopts.EquateEmpty()); diff != "" {
+		if diff := cmp.Diff(desired, there, cmpopts.EquateEmpty(), cmp.AllowUnexported(table{})); diff != "" {
 			rt.Fatalf("(-want +kernel):\n%s", diff)
 		}
 		before := real.Counts().Written

@@ -1,229 +1,271 @@
 package nftables
 
 import (
-	"cmp"
+	"encoding/binary"
+	"encoding/hex"
 	"fmt"
-	"hash/fnv"
 	"maps"
 	"net/netip"
 	"slices"
 	"strings"
 
-	"sigs.k8s.io/knftables"
+	"github.com/google/nftables"
+	"github.com/google/nftables/binaryutil"
+	"github.com/google/nftables/expr"
+	"go4.org/netipx"
+	"golang.org/x/sys/unix"
 )
 
-// table is the content of the table, as it can be read back, one object a line:
-//
-//	chain <name>
-//	rule <chain> <comment>
-//	set <name>
-//	element <set> <value>
-//
-// sorted, but for rules. nft does not list a rule as it was written, so its comment has a checksum
-// of the text.
-type table string
+// name is that of the agent's table.
+const name = "underlay"
+
+func inetTable(name string) *nftables.Table {
+	return &nftables.Table{Family: nftables.TableFamilyINet, Name: name}
+}
+
+// chain is a base chain of ours. Its policy is accept.
+type chain struct {
+	name     string
+	kind     nftables.ChainType
+	hook     nftables.ChainHook
+	priority nftables.ChainPriority
+	sets     []string // that its rules use, as keys of sets()
+	rules    []rule
+}
+
+// chains are all that the table may have. The filters come before those of others, which see the mark then.
+func chains() []chain {
+	const early = 10
+	filter, srcnat := *nftables.ChainPriorityFilter, *nftables.ChainPriorityNATSource
+	forward := chain{name: "forward", kind: nftables.ChainTypeFilter, hook: unix.NF_INET_FORWARD, priority: filter - early,
+		sets: []string{"forward4", "forward6"}}
+	forwardServices := chain{name: "forward-services", kind: nftables.ChainTypeFilter, hook: unix.NF_INET_FORWARD,
+		priority: filter - early, sets: []string{"services4", "services6", "clients4", "clients6"}}
+	postrouting := chain{name: "postrouting", kind: nftables.ChainTypeNAT, hook: unix.NF_INET_POST_ROUTING, priority: srcnat,
+		sets: []string{"forward4", "forward6", "masquerade4", "masquerade6", "nodes4", "nodes6"}}
+	// Before the masquerading of others, whose choice of an address may be wrong.
+	services := chain{name: "services", kind: nftables.ChainTypeNAT, hook: unix.NF_INET_POST_ROUTING, priority: srcnat - early,
+		sets: []string{"services4", "services6", "clients4", "clients6", "shims4", "shims6"}}
+	input := chain{name: "input", kind: nftables.ChainTypeFilter, hook: unix.NF_INET_LOCAL_IN, priority: filter - early,
+		sets: []string{"vteps4", "vteps6", "ports", vnis}}
+
+	add := func(c *chain, rules ...rule) { c.rules = append(c.rules, rules...) }
+	both := func(c *chain, of func(ipFamily) rule) { add(c, of(ipv4()), of(ipv6())) }
+
+	for _, f := range []ipFamily{ipv4(), ipv6()} {
+		add(&forward,
+			f.rule("from a pool", f.in(f.saddr, "forward"), setMark(), accept()),
+			f.rule("to a pool", f.in(f.daddr, "forward"), setMark(), accept()))
+	}
+
+	// Packets of other containers are not marked: they could skip the network policies of other software.
+	both(&forwardServices, func(f ipFamily) rule {
+		return f.rule("of others", f.notIn(f.saddr, "clients"), f.notIn(f.daddr, "clients"), accept())
+	})
+	add(&forwardServices, newRule("translated", isDNAT(), setMark(), accept()))
+	// IPVS translates packets without the status dnat.
+	both(&forwardServices, func(f ipFamily) rule {
+		return newRule("to a Service"+f.note, f.sentTo("services"), setMark(), accept())
+	})
+
+	both(&postrouting, func(f ipFamily) rule {
+		return f.rule("out of the cluster", f.in(f.saddr, "masquerade"), f.notIn(f.daddr, "forward"), f.notIn(f.daddr, "nodes"),
+			f.prefix(f.daddr, expr.CmpOpNeq, f.multicast), statement{&expr.Masq{FullyRandom: true}})
+	})
+
+	both(&services, func(f ipFamily) rule {
+		return newRule("translated, to a container"+f.note, isDNAT(), f.snatByInterface("shims"))
+	})
+	both(&services, func(f ipFamily) rule {
+		return newRule("to a Service, to a container"+f.note, f.sentTo("services"), f.snatByInterface("shims"))
+	})
+	both(&services, func(f ipFamily) rule {
+		return f.rule("to a Service", f.in(f.saddr, "clients"), f.sentTo("services"), statement{&expr.Masq{}})
+	})
+
+	// Most packets pass at the first rule, and VXLAN at the second: each more would cost a measurable part of its throughput.
+	add(&input, newRule("all but UDP", metaIs(expr.MetaKeyL4PROTO, expr.CmpOpNeq, unix.IPPROTO_UDP), accept()))
+	both(&input, func(f ipFamily) rule { return f.rule("UDP of a node", f.in(f.saddr, "vteps"), accept()) })
+	const portOffset, vniOffset = 2, 12 // from the UDP header on, in bytes (RFC 7348, section 5)
+	add(&input, newRule("VXLAN of an unknown host", metaIs(expr.MetaKeyL4PROTO, expr.CmpOpEq, unix.IPPROTO_UDP),
+		transportIn(portOffset, 2, portSet().Set), transportIn(vniOffset, 3, vniSet().Set), drop()))
+
+	return []chain{forward, forwardServices, postrouting, services, input}
+}
+
+// set is a set or a map of the table. Its key is its name, unless it is anonymous.
+type set struct {
+	key string
+	*nftables.Set
+}
+
+// sets are all that the table may have. They have no "typeof", at which older versions of nft, as in the images of kube-proxy
+// and Calico, can crash (kubernetes/kubernetes#136786).
+func sets() (all []set) {
+	add := func(key string, s nftables.Set) {
+		s.Table, s.Name = inetTable(name), key
+		all = append(all, set{key, &s})
+	}
+	for _, name := range []string{"forward", "masquerade", "services", "clients", "nodes", "vteps"} {
+		for _, f := range []ipFamily{ipv4(), ipv6()} {
+			add(name+f.suffix, nftables.Set{KeyType: f.addrType, Interval: name != "nodes" && name != "vteps"})
+		}
+	}
+	all = append(all, portSet(), vniSet())
+	for _, f := range []ipFamily{ipv4(), ipv6()} {
+		add("shims"+f.suffix, nftables.Set{IsMap: true, KeyType: nftables.TypeIFName, KeyByteOrder: binaryutil.NativeEndian,
+			DataType: f.addrType})
+	}
+	return all
+}
+
+func portSet() set {
+	return set{"ports", &nftables.Set{Table: inetTable(name), Name: "ports", KeyType: nftables.TypeInetService}}
+}
+
+// vnis is the key of the set of VNIs.
+const vnis = "vnis"
+
+// vniSet is anonymous: nft has no name for a type of 24 bits, so it could not load its own listing of a named set.
+func vniSet() set {
+	keyType := nftables.TypeInteger
+	keyType.Bytes = 3
+	// The kernel numbers the name. The rule finds the set by an ID that the library gives to no other.
+	return set{vnis, &nftables.Set{Table: inetTable(name), Name: anonymous + "%d", ID: 1 << 31, KeyType: keyType,
+		Anonymous: true, Constant: true}}
+}
+
+// anonymous begins the names of anonymous sets.
+const anonymous = "__set"
+
+// table is the content of the table, in a form that can be compared with what the kernel returns. The zero value is no table.
+type table struct {
+	// frame has a line for each chain, rule and set.
+	frame string
+	// elements has a line for each element of a set, sorted: see elementLine.
+	elements string
+}
 
 // Key implements reconciler.Object: there is one.
 func (t table) Key() struct{} { return struct{}{} }
 
 // String implements reconciler.Object.
 func (t table) String() string {
-	return fmt.Sprintf("table %s %s of %d lines", family, name, strings.Count(string(t), "\n"))
+	return fmt.Sprintf("table inet %s with %d elements", name, strings.Count(t.elements, "\n"))
 }
 
-const (
-	family = knftables.InetFamily
-	name   = "underlay"
-)
-
-// chain is a base chain of ours.
-type chain struct {
-	name     string
-	kind     knftables.BaseChainType
-	hook     knftables.BaseChainHook
-	priority knftables.BaseChainPriority
-	rules    []rule
-}
-
-type rule struct{ comment, text string }
-
-// chains are all that the table may have. The two filters come before those of others, which
-// see the mark then.
-func chains() []chain {
-	accept := fmt.Sprintf("meta mark set meta mark or %#x accept", mark)
-	return []chain{
-		{"forward", knftables.FilterType, knftables.ForwardHook, knftables.FilterPriority + "-10", []rule{
-			{"from a pool", "ip saddr @forward4 " + accept},
-			{"to a pool", "ip daddr @forward4 " + accept},
-			{"from a pool, IPv6", "ip6 saddr @forward6 " + accept},
-			{"to a pool, IPv6", "ip6 daddr @forward6 " + accept},
-		}},
-		{"forward-services", knftables.FilterType, knftables.ForwardHook, knftables.FilterPriority + "-10", []rule{
-			// Packets of other containers are not marked: they could skip the network policies of other software.
-			{"of others", "ip saddr != @clients4 ip daddr != @clients4 accept"},
-			{"of others, IPv6", "ip6 saddr != @clients6 ip6 daddr != @clients6 accept"},
-			{"translated", "ct status dnat " + accept},
-			// IPVS translates packets without the status dnat.
-			{"to a Service", "ct original ip daddr @services4 " + accept},
-			{"to a Service, IPv6", "ct original ip6 daddr @services6 " + accept},
-		}},
-		{"postrouting", knftables.NATType, knftables.PostroutingHook, knftables.SNATPriority, []rule{
-			{"out of the cluster", "ip saddr @masquerade4 ip daddr != @forward4 ip daddr != @nodes4 ip daddr != 224.0.0.0/4 masquerade fully-random"},
-			{"out of the cluster, IPv6", "ip6 saddr @masquerade6 ip6 daddr != @forward6 ip6 daddr != @nodes6 ip6 daddr != ff00::/8 masquerade fully-random"},
-		}},
-		// Before the masquerading of others, whose choice of an address may be wrong.
-		{"services", knftables.NATType, knftables.PostroutingHook, knftables.SNATPriority + "-10", []rule{
-			{"translated, to a container", "ct status dnat snat ip to oifname map @shims4"},
-			{"translated, to a container, IPv6", "ct status dnat snat ip6 to oifname map @shims6"},
-			{"to a Service, to a container", "ct original ip daddr @services4 snat ip to oifname map @shims4"},
-			{"to a Service, to a container, IPv6", "ct original ip6 daddr @services6 snat ip6 to oifname map @shims6"},
-			{"to a Service", "ip saddr @clients4 ct original ip daddr @services4 masquerade"},
-			{"to a Service, IPv6", "ip6 saddr @clients6 ct original ip6 daddr @services6 masquerade"},
-		}},
-		{"input", knftables.FilterType, knftables.InputHook, knftables.FilterPriority + "-10", []rule{
-			// Most packets pass at the first rule, and VXLAN at the second: each more would cost a
-			// measurable part of its throughput.
-			{"all but UDP", "meta l4proto != udp accept"},
-			{"UDP of a node", "ip saddr @vteps4 accept"},
-			{"UDP of a node, IPv6", "ip6 saddr @vteps6 accept"},
-			// The VNI, and an octet that is 0 (RFC 7348, section 5).
-			{"VXLAN of an unknown host", "udp dport @ports @th,96,32 @vnis drop"},
-		}},
-	}
-}
-
-// fullComment is the rule's comment in the kernel.
-func (r rule) fullComment() string {
-	h := fnv.New32a()
-	h.Write([]byte(r.text))
-	return fmt.Sprintf("%s #%08x", r.comment, h.Sum32())
-}
-
-// sets are all that the table may have. They say TypeOf, not Type: older versions of nft, as in the images of kube-proxy and Calico, crash
-// when they list a set that version 1.1.2 or newer has created with a type (kubernetes/kubernetes#136786).
-func sets() []*knftables.Set {
-	var out []*knftables.Set
-	for _, s := range []struct {
-		name string
-		flag []knftables.SetFlag
-	}{
-		{"forward", []knftables.SetFlag{knftables.IntervalFlag}},
-		{"masquerade", []knftables.SetFlag{knftables.IntervalFlag}},
-		{"services", []knftables.SetFlag{knftables.IntervalFlag}},
-		{"clients", []knftables.SetFlag{knftables.IntervalFlag}},
-		{"nodes", nil},
-		{"vteps", nil},
-	} {
-		out = append(out,
-			&knftables.Set{Name: s.name + "4", TypeOf: "ip saddr", Flags: s.flag},
-			&knftables.Set{Name: s.name + "6", TypeOf: "ip6 saddr", Flags: s.flag})
-	}
-	return append(out, &knftables.Set{Name: "ports", TypeOf: "udp dport"},
-		// A number of 32 bits, for which nft has no name.
-		&knftables.Set{Name: "vnis", TypeOf: "tcp sequence"})
-}
-
-// tableMaps are all that the table may have. In a table, they are like sets with elements "KEY : VALUE".
-func tableMaps() []*knftables.Map {
-	return []*knftables.Map{{Name: "shims4", TypeOf: "oifname : ip saddr"}, {Name: "shims6", TypeOf: "oifname : ip6 saddr"}}
-}
-
-// table is the table that a Ruleset means; "" for none. Chains without a use are left out, since
-// every packet would go through them.
-func (r Ruleset) table() table {
-	used := map[string]bool{"forward": len(r.Forward) > 0 && !r.SkipForwardMark, "forward-services": len(r.Services) > 0 && !r.SkipForwardMark,
-		"postrouting": len(r.Masquerade) > 0, "services": len(r.Services) > 0, "input": len(r.VNIs) > 0}
-	elements := make(map[string][]string)
-	add := func(set string, a netip.Addr, value string) {
-		if a.Is4() {
-			set += "4"
-		} else {
-			set += "6"
+func newTable(frame []string, elements map[string][]nftables.SetElement) table {
+	var lines []string
+	for set, all := range elements {
+		for _, e := range all {
+			lines = append(lines, elementLine(set, e))
 		}
-		elements[set] = append(elements[set], value)
 	}
-	for set, prefixes := range map[string][]netip.Prefix{"forward": r.Forward, "masquerade": r.Masquerade, "services": r.Services, "clients": r.ServiceClients} {
+	slices.Sort(lines)
+	return table{strings.Join(frame, ""), strings.Join(slices.Compact(lines), "")}
+}
+
+func chainLine(name string, kind nftables.ChainType, hook nftables.ChainHook, priority nftables.ChainPriority) string {
+	return fmt.Sprintf("chain %s %s %d %d\n", name, kind, hook, priority)
+}
+
+func (c chain) line() string { return chainLine(c.name, c.kind, c.hook, c.priority) }
+
+func ruleLine(userData []byte) string { return fmt.Sprintf("rule %q\n", userData) }
+
+func setLine(key string) string { return "set " + key + "\n" }
+
+// elementLine has the set, the key and the value in hexadecimal, and whether the key is the first after an interval.
+func elementLine(set string, e nftables.SetElement) string {
+	return fmt.Sprintf("%s %x %x %t\n", set, e.Key, e.Val, e.IntervalEnd)
+}
+
+// without returns the elements that t has and other has not, by set.
+func (t table) without(other table) map[string][]nftables.SetElement {
+	skip := make(map[string]bool)
+	for line := range strings.Lines(other.elements) {
+		skip[line] = true
+	}
+	elements := make(map[string][]nftables.SetElement)
+	for line := range strings.Lines(t.elements) {
+		if skip[line] {
+			continue
+		}
+		fields := strings.Split(line, " ")
+		key, _ := hex.DecodeString(fields[1]) // elementLine has encoded them
+		value, _ := hex.DecodeString(fields[2])
+		elements[fields[0]] = append(elements[fields[0]], nftables.SetElement{Key: key, Val: value, IntervalEnd: fields[3] == "true\n"})
+	}
+	// The kernel wants the end of an interval before the start of the next, which may have the same key.
+	for _, all := range elements {
+		for i := 1; i < len(all); i++ {
+			if all[i].IntervalEnd && slices.Equal(all[i].Key, all[i-1].Key) {
+				all[i-1], all[i] = all[i], all[i-1]
+			}
+		}
+	}
+	return elements
+}
+
+// table is the table that a Ruleset means. Chains without a use are left out, since every packet would go through them.
+func (r Ruleset) table() table {
+	used := map[string]bool{
+		"forward":          len(r.Forward) > 0 && !r.SkipForwardMark,
+		"forward-services": len(r.Services) > 0 && !r.SkipForwardMark,
+		"postrouting":      len(r.Masquerade) > 0,
+		"services":         len(r.Services) > 0,
+		"input":            len(r.VNIs) > 0,
+	}
+	var frame, usedSets []string
+	for _, c := range chains() {
+		if !used[c.name] {
+			continue
+		}
+		frame, usedSets = append(frame, c.line()), append(usedSets, c.sets...)
+		for _, r := range c.rules {
+			frame = append(frame, ruleLine(r.userData()))
+		}
+	}
+	for _, s := range sets() {
+		if slices.Contains(usedSets, s.key) {
+			frame = append(frame, setLine(s.key))
+		}
+	}
+	elements := r.elements()
+	maps.DeleteFunc(elements, func(set string, _ []nftables.SetElement) bool { return !slices.Contains(usedSets, set) })
+	return newTable(frame, elements)
+}
+
+// elements returns the elements of all sets.
+func (r Ruleset) elements() map[string][]nftables.SetElement {
+	all := make(map[string][]nftables.SetElement)
+	add := func(set string, e nftables.SetElement) { all[set] = append(all[set], e) }
+	for set, prefixes := range map[string][]netip.Prefix{
+		"forward": r.Forward, "masquerade": r.Masquerade, "services": r.Services, "clients": r.ServiceClients,
+	} {
 		for _, p := range outermost(prefixes) {
-			if p.IsSingleIP() {
-				add(set, p.Addr(), p.Addr().String()) // as nft shows it
-			} else {
-				add(set, p.Addr(), p.String())
+			set := set + familyOf(p.Addr()).suffix
+			add(set, nftables.SetElement{Key: p.Addr().AsSlice()})
+			if next := netipx.PrefixLastIP(p).Next(); next.IsValid() { // else the interval has no end
+				add(set, nftables.SetElement{Key: next.AsSlice(), IntervalEnd: true})
 			}
 		}
 	}
 	for set, addrs := range map[string][]netip.Addr{"nodes": r.Nodes, "vteps": r.VTEPs} {
 		for _, a := range addrs {
-			add(set, a.Unmap(), a.Unmap().String())
+			add(set+familyOf(a.Unmap()).suffix, nftables.SetElement{Key: a.Unmap().AsSlice()})
 		}
 	}
 	for _, s := range r.HostShims {
-		add("shims", s.Address, s.Name+" : "+s.Address.String())
+		key := make([]byte, unix.IFNAMSIZ)
+		copy(key, s.Name)
+		add("shims"+familyOf(s.Address).suffix, nftables.SetElement{Key: key, Val: s.Address.AsSlice()})
 	}
 	for _, p := range r.Ports {
-		elements["ports"] = append(elements["ports"], fmt.Sprint(p))
+		add("ports", nftables.SetElement{Key: binary.BigEndian.AppendUint16(nil, p)})
 	}
 	for _, vni := range r.VNIs {
-		elements["vnis"] = append(elements["vnis"], fmt.Sprint(vni<<8))
+		add(vnis, nftables.SetElement{Key: binary.BigEndian.AppendUint32(nil, uint32(vni))[1:]})
 	}
-	c := content{chains: make(map[string][]string), sets: make(map[string][]string)}
-	for _, chain := range chains() {
-		if !used[chain.name] {
-			continue
-		}
-		for _, r := range chain.rules {
-			c.chains[chain.name] = append(c.chains[chain.name], r.fullComment())
-			for word := range strings.FieldsSeq(r.text) {
-				if set, is := strings.CutPrefix(word, "@"); is && !strings.Contains(set, ",") {
-					c.sets[set] = elements[set]
-				}
-			}
-		}
-	}
-	return c.table()
-}
-
-// content has the comments of rules by chain, and elements by set.
-type content struct{ chains, sets map[string][]string }
-
-func (c content) table() table {
-	var b strings.Builder
-	for _, name := range slices.Sorted(maps.Keys(c.chains)) {
-		fmt.Fprintf(&b, "chain %s\n", name)
-		for _, comment := range c.chains[name] {
-			fmt.Fprintf(&b, "rule %s %s\n", name, comment)
-		}
-	}
-	for _, name := range slices.Sorted(maps.Keys(c.sets)) {
-		fmt.Fprintf(&b, "set %s\n", name)
-		for _, value := range slices.Compact(slices.Sorted(slices.Values(c.sets[name]))) {
-			fmt.Fprintf(&b, "element %s %s\n", name, value)
-		}
-	}
-	return table(b.String())
-}
-
-// element is a value in a set.
-type element struct{ set, value string }
-
-func (e element) compare(f element) int {
-	return cmp.Or(strings.Compare(e.set, f.set), strings.Compare(e.value, f.value))
-}
-
-// split separates the elements from the rest.
-func (t table) split() (frame string, elements map[element]bool) {
-	elements = make(map[element]bool)
-	var rest strings.Builder
-	for l := range strings.Lines(string(t)) {
-		if words := strings.SplitN(strings.TrimSuffix(l, "\n"), " ", 3); words[0] == "element" && len(words) == 3 {
-			elements[element{words[1], words[2]}] = true
-		} else {
-			rest.WriteString(l)
-		}
-	}
-	return rest.String(), elements
-}
-
-// has reports whether a line is in the table.
-func (t table) has(words ...string) bool {
-	return strings.Contains("\n"+string(t), "\n"+strings.Join(words, " ")+"\n")
+	return all
 }

@@ -141,17 +141,6 @@ func (h *Handle) dump(req *nl.NetlinkRequest) (payloads [][]byte, err error) {
 	return payloads, err
 }
 
-// DumpNetfilter sends a request of nfnetlink for a list, in the namespace of the calling thread. The client of package nl would add 24 KB to a
-// plugin.
-func DumpNetfilter(req *nl.NetlinkRequest) (payloads [][]byte, err error) {
-	h, err := open(unix.NETLINK_NETFILTER, &buffer{b: make([]byte, maxDatagram)})
-	if err != nil {
-		return nil, err
-	}
-	defer h.Close()
-	return h.dump(req)
-}
-
 // exchange sends req and passes the payload of each answer to fn.
 func (h *Handle) exchange(req *nl.NetlinkRequest, fn func(payload []byte)) error {
 	h.buf.Lock()

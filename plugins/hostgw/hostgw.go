@@ -62,9 +62,6 @@ func parse(stdin []byte) (*config, error) {
 	if t != attachment.BuiltinIPAM {
 		return c, cni.ConfigErrorf("ipMasq: needs ipam of type %q, whose ledger has the subnets with containers", attachment.BuiltinIPAM)
 	}
-	if err := findNFT(); err != nil {
-		return c, cni.Errorf(cni.CodeNotAvailable, "ipMasq: %w", err)
-	}
 	return c, nil
 }
 

@@ -2,21 +2,19 @@ package main
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"net/netip"
 	"os"
-	"os/exec"
 
 	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/pkg/attachment"
 	"github.com/underlay-cni/underlay/pkg/cni"
-	"github.com/underlay-cni/underlay/pkg/link"
+	"github.com/underlay-cni/underlay/pkg/nftables"
 )
 
 // enableMasquerade masquerades the subnets of the addresses.
 func (c *config) enableMasquerade(ctx context.Context, addrs []ipam.Address) error {
-	_, err := link.Masquerade(ctx, attachment.Client(&c.Config).RunDir(), func() (subnets []netip.Prefix, err error) {
+	_, err := nftables.Masquerade(ctx, attachment.Client(&c.Config).RunDir(), func() (subnets []netip.Prefix, err error) {
 		for _, a := range addrs {
 			subnets = append(subnets, a.Prefix.Masked())
 		}
@@ -31,7 +29,7 @@ func (c *config) enableMasquerade(ctx context.Context, addrs []ipam.Address) err
 // disableMasquerade disables masquerading of subnets without other containers.
 func (c *config) disableMasquerade(ctx context.Context, id ipam.AttachmentID) {
 	l := attachment.Client(&c.Config)
-	err := link.Unmasquerade(ctx, l.RunDir(), func() (inUse []netip.Addr, err error) {
+	err := nftables.Unmasquerade(ctx, l.RunDir(), func() (inUse []netip.Addr, err error) {
 		records, err := l.Addresses(ctx)
 		for _, r := range records {
 			if r.State == ipam.Allocated && r.Attachment != id {
@@ -43,12 +41,4 @@ func (c *config) disableMasquerade(ctx context.Context, id ipam.AttachmentID) {
 	if err != nil { // DEL succeeds; the next DEL or GC of the network disables it
 		fmt.Fprintln(os.Stderr, "underlay: ipMasq:", err)
 	}
-}
-
-// findNFT reports why link.Masquerade would fail.
-func findNFT() error {
-	if _, err := exec.LookPath("nft"); err != nil {
-		return errors.New("the program nft is missing; on Debian: apt-get install nftables")
-	}
-	return nil
 }

@@ -7,11 +7,12 @@ import (
 	"net/netip"
 	"slices"
 
+	"golang.org/x/sync/errgroup"
 	"golang.org/x/sys/unix"
 
 	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/ledger"
-	"github.com/underlay-cni/underlay/pkg/acd"
+	"github.com/underlay-cni/underlay/pkg/acd/announce"
 	"github.com/underlay-cni/underlay/pkg/agent/event"
 	"github.com/underlay-cni/underlay/pkg/guard"
 	"github.com/underlay-cni/underlay/pkg/link"
@@ -50,11 +51,15 @@ func (t *Task) announceOn(ctx context.Context, h *rtnl.Handle, index int) error 
 		}
 	}
 	var ends []rtnl.Link
-	for _, a := range all {
+	// An announcement waits up to 20 ms for the kernel. In turn, the last of 300 containers would be unreachable for seconds.
+	var announcing errgroup.Group
+	announcing.SetLimit(64)
+	failed := make([]error, len(all))
+	for i, a := range all {
 		if parent := parentOf(h, a).Index; parent == 0 || index != 0 && parent != index {
 			continue
 		}
-		errs = append(errs, announce(a))
+		announcing.Go(func() error { failed[i] = announceAttachment(a); return nil })
 		if !a.Shared.Guard {
 			continue
 		}
@@ -62,7 +67,8 @@ func (t *Task) announceOn(ctx context.Context, h *rtnl.Handle, index int) error 
 			ends = append(ends, end)
 		}
 	}
-	return errors.Join(append(errs, queryGroups(ends))...)
+	_ = announcing.Wait()
+	return errors.Join(errors.Join(errs...), errors.Join(failed...), queryGroups(ends))
 }
 
 // syncGuard has guarded ipvlan containers send with the MAC that the parent has now: with fail_over_mac, a bond changes it at a failover.
@@ -75,8 +81,8 @@ func (t *Task) syncGuard(ctx context.Context, h *rtnl.Handle) error {
 	return g.Sync(h)
 }
 
-// announce announces the addresses that the link of an attachment has now, if it still exists.
-func announce(a ipam.AttachmentRecord) error {
+// announceAttachment announces the addresses that the link of an attachment has now, if it still exists.
+func announceAttachment(a ipam.AttachmentRecord) error {
 	ns, err := ledger.OpenNetns(a.Netns)
 	if errors.Is(err, netns.ErrGone) {
 		return nil
@@ -105,11 +111,7 @@ func announce(a ipam.AttachmentRecord) error {
 		if err != nil || len(addrs) == 0 {
 			return err
 		}
-		p, err := acd.Open(l, addrs)
-		if err != nil {
-			return err
-		}
-		return errors.Join(p.Announce(), p.Close())
+		return announce.Addresses(l, addrs)
 	})
 	if errors.Is(err, rtnl.ErrNotFound) {
 		return nil

@@ -165,7 +165,7 @@ func (t *Task) sync(ctx context.Context) {
 		}
 	}
 	for _, a := range toAnnounce {
-		t.errs.Warn("cannot announce the addresses of a container", announce(a), "container", a.Attachment.ContainerID)
+		t.errs.Warn("cannot announce the addresses of a container", announceAttachment(a), "container", a.Attachment.ContainerID)
 	}
 	if time.Since(t.announcedAll) >= announceAllInterval && t.failoverMissed.Swap(false) {
 		t.announcedAll = time.Now()

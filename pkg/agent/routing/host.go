@@ -1,11 +1,10 @@
 package routing
 
 import (
-	"errors"
 	"fmt"
 	"net/netip"
 
-	"github.com/underlay-cni/underlay/pkg/acd"
+	"github.com/underlay-cni/underlay/pkg/acd/announce"
 	"github.com/underlay-cni/underlay/pkg/link"
 	"github.com/underlay-cni/underlay/pkg/netns"
 	"github.com/underlay-cni/underlay/pkg/rtnl"
@@ -50,11 +49,7 @@ func (h host) Announce(device string, addrs []netip.Addr) error {
 		if err != nil {
 			return err
 		}
-		p, err := acd.Open(l, addrs)
-		if err != nil {
-			return err
-		}
-		return errors.Join(p.Announce(), p.Close())
+		return announce.Addresses(l, addrs)
 	})
 	if err != nil {
 		err = fmt.Errorf("announce the addresses of %q: %w", device, err)

@@ -18,6 +18,7 @@ import (
 	"github.com/underlay-cni/underlay/ipam/client"
 	"github.com/underlay-cni/underlay/pkg/agent/event"
 	"github.com/underlay-cni/underlay/pkg/link"
+	"github.com/underlay-cni/underlay/pkg/nftables"
 	"github.com/underlay-cni/underlay/pkg/reconciler"
 	"github.com/underlay-cni/underlay/pkg/rtnl"
 )
@@ -220,7 +221,7 @@ func (t *HostAccess) restoreMasquerading(ctx context.Context, h *rtnl.Handle, co
 	if len(containers) == 0 {
 		return nil
 	}
-	enabled, err := link.MasqueradedSubnets(t.ledger.RunDir())
+	enabled, err := nftables.MasqueradedSubnets()
 	missing := slices.DeleteFunc(containers, func(c ipam.AttachmentRecord) bool {
 		return !slices.ContainsFunc(c.Addresses, func(a netip.Addr) bool {
 			return !slices.ContainsFunc(enabled, func(subnet netip.Prefix) bool { return subnet.Contains(a) })
@@ -229,7 +230,7 @@ func (t *HostAccess) restoreMasquerading(ctx context.Context, h *rtnl.Handle, co
 	if err != nil || len(missing) == 0 {
 		return err
 	}
-	restored, err := link.Masquerade(ctx, t.ledger.RunDir(), func() ([]netip.Prefix, error) { return t.subnetsOf(ctx, h, missing) })
+	restored, err := nftables.Masquerade(ctx, t.ledger.RunDir(), func() ([]netip.Prefix, error) { return t.subnetsOf(ctx, h, missing) })
 	if len(restored) > 0 {
 		t.log.Info("restored masquerading", "subnets", restored)
 	}

@@ -2,8 +2,6 @@ package routing
 
 import (
 	"context"
-	"fmt"
-	"os/exec"
 	"reflect"
 	"slices"
 	"strings"
@@ -11,14 +9,13 @@ import (
 	"time"
 
 	"github.com/underlay-cni/underlay/pkg/agent/event"
-	"github.com/underlay-cni/underlay/pkg/link"
 	"github.com/underlay-cni/underlay/pkg/netns"
 	"github.com/underlay-cni/underlay/pkg/nftables"
 	"github.com/underlay-cni/underlay/pkg/reconciler"
 )
 
 const (
-	// chainInterval is how often chains of others are read without an event, and the program nft is looked for if it is missing.
+	// chainInterval is how often chains of others are read without an event, and nftables is opened again after an error.
 	chainInterval = time.Minute
 	// minChainInterval is the shortest time between two reads: others may change their rules all the time.
 	minChainInterval = 2 * time.Second
@@ -30,7 +27,7 @@ type rules struct {
 
 	mu         sync.Mutex
 	want       nftables.Ruleset
-	reconciler *nftables.Reconciler // nil until nft was found
+	reconciler *nftables.Reconciler // nil until nftables is open
 	started    chan struct{}        // closed when there is a reconciler
 	openErr    error
 	openedAt   time.Time
@@ -50,9 +47,6 @@ func (r *rules) apply(ctx context.Context, want nftables.Ruleset) {
 		r.openedAt = time.Now()
 		if r.reconciler, r.openErr = nftables.New(nftables.Config{Netns: r.netns}); r.openErr != nil {
 			r.reconciler = nil
-			if _, missing := exec.LookPath("nft"); missing != nil {
-				r.openErr = fmt.Errorf("the program nft is missing, install the package nftables: %w", r.openErr)
-			}
 			r.logLocked(r.openErr)
 			return
 		}
@@ -62,7 +56,7 @@ func (r *rules) apply(ctx context.Context, want nftables.Ruleset) {
 	if !same {
 		_ = r.reconciler.Apply(ctx, want)
 		if len(want.Masquerade) > 0 {
-			_ = r.netns.Do(func() error { link.SetConntrackLiberal(); return nil })
+			_ = r.netns.Do(func() error { nftables.SetConntrackLiberal(); return nil })
 		}
 	}
 	r.logLocked(r.reconciler.Err())
@@ -131,7 +125,7 @@ func (t *Task) watchChains(ctx context.Context) {
 		if s := t.current(); s.plan != nil && len(s.plan.PoolPrefixes)+len(s.snapshot.WithServices) > 0 {
 			began := time.Now()
 			t.readChains(ctx, logged)
-			// Beside kube-proxy with many thousand Services, nft needs a second of a processor to list the chains, which each new endpoint changes.
+			// Beside kube-proxy with many thousand Services, it takes long to list the chains, which each new endpoint changes.
 			select {
 			case <-ctx.Done():
 			case <-time.After(min(chainInterval, 10*time.Since(began))):

@@ -356,7 +356,7 @@ func TestWatchChains(t *testing.T) {
 			t.Parallel()
 			ns := testutil.NewNetns(t)
 			testutil.Exec(t, ns, "nft", "add table ip fw; add chain ip fw f1 { type filter hook forward priority 0; policy drop; }")
-			task := &Task{Config: Config{Netns: ns, Log: slog.New(slog.DiscardHandler)}, rules: &rules{openErr: errors.New("nft is missing")}, status: tt.now, chains: []nftables.BlockingChain{{Name: "FORWARD"}}}
+			task := &Task{Config: Config{Netns: ns, Log: slog.New(slog.DiscardHandler)}, rules: &rules{openErr: nftables.ErrUnsupported}, status: tt.now, chains: []nftables.BlockingChain{{Name: "FORWARD"}}}
 			ctx, cancel := context.WithCancel(t.Context())
 			var running sync.WaitGroup
 			running.Go(func() { task.watchChains(ctx) })

@@ -22,9 +22,11 @@ func Uninstall(ctx context.Context, l *client.Client) error {
 	}
 	defer routes.Close()
 	err = errors.Join(routes.Apply(ctx, nil), newOverlays(nil).deleteOthers(nil))
-	rules, missing := nftables.New(nftables.Config{})
-	if missing != nil {
-		return err // without the program nft no agent has created the table
+	rules, openErr := nftables.New(nftables.Config{})
+	if errors.Is(openErr, nftables.ErrUnsupported) {
+		return err // no agent has created the table
+	} else if openErr != nil {
+		return errors.Join(err, openErr)
 	}
 	defer rules.Close()
 	return errors.Join(err, rules.Apply(ctx, nftables.Ruleset{}))

@@ -46,7 +46,7 @@ type state struct {
 }
 
 func (*state) Segments() []api.Segment { return []api.Segment{{VNI: 7}} }
-func (*state) Status() api.Routing     { return api.Routing{RulesError: "the program nft is missing"} }
+func (*state) Status() api.Routing     { return api.Routing{RulesError: "the kernel has no nftables"} }
 
 func (*state) Isolations() []api.Isolation {
 	return []api.Isolation{{Network: "lan", Container: "c", IfName: "eth0", Ingress: []string{"default/db"}}}

@@ -1,5 +1,6 @@
-// Command nft runs the program nft of the host from within the container image, which has no other programs. Called by another name, such as
-// iptables-nft, it runs the program of that name. The container needs the host's PID namespace and CAP_SYS_CHROOT.
+// Command iptables runs an iptables program of the host from within the container image, which has no other programs: the one by
+// whose name it is called, such as iptables-legacy. The agent needs these only for a FORWARD chain of the host's own iptables, to
+// find out whether it drops packets of containers. The container needs the host's PID namespace and CAP_SYS_CHROOT.
 package main
 
 import (
@@ -30,7 +31,7 @@ func run(name string) error {
 	}
 	path, err := exec.LookPath(name)
 	if err != nil {
-		return fmt.Errorf("install the package nftables, for ip(6)tables the package iptables, on this node: %w", err)
+		return fmt.Errorf("install the package iptables on this node: %w", err)
 	}
 	return syscall.Exec(path, os.Args, os.Environ())
 }

@@ -1,4 +1,4 @@
-package link
+package nftables
 
 import (
 	"net/netip"
@@ -9,7 +9,7 @@ import (
 	"github.com/underlay-cni/underlay/pkg/testutil"
 )
 
-func TestMasquerade(t *testing.T) {
+func TestMasqueradeSubnets(t *testing.T) {
 	t.Parallel()
 	ns := testutil.NewNetns(t)
 	runDir := t.TempDir()
@@ -23,7 +23,7 @@ func TestMasquerade(t *testing.T) {
 	expect := func(want ...netip.Prefix) {
 		t.Helper()
 		var got []netip.Prefix
-		run(func() (err error) { got, err = MasqueradedSubnets(runDir); return err })
+		run(func() (err error) { got, err = MasqueradedSubnets(); return err })
 		if slices.SortFunc(got, netip.Prefix.Compare); !slices.Equal(got, want) {
 			t.Errorf("masqueraded prefixes are %v, want %v", got, want)
 		}
@@ -41,11 +41,12 @@ func TestMasquerade(t *testing.T) {
 		t.Errorf("nf_conntrack_tcp_be_liberal is %s", got)
 	}
 	rules := testutil.Exec(t, ns, "nft", "list", "ruleset")
-	for _, want := range []string{"ip saddr 10.5.0.0/16 ip daddr != { 10.5.0.0/16, 224.0.0.0/4 } masquerade", "ip6 saddr 2001:db8:5::/64 ip6 daddr != { 2001:db8:5::/64, ff00::/8 } masquerade"} {
+	for _, want := range []string{"ip saddr 10.5.0.0/16 ip daddr != 10.5.0.0/16 ip daddr != 224.0.0.0/4 masquerade", "ip6 saddr 2001:db8:5::/64 ip6 daddr != 2001:db8:5::/64 ip6 daddr != ff00::/8 masquerade"} {
 		if strings.Count(rules, want) != 1 {
 			t.Errorf("%q does not occur exactly once:\n%s", want, rules)
 		}
 	}
+	space{ns}.wantReload(t)
 	run(func() error {
 		return Unmasquerade(t.Context(), runDir, func() ([]netip.Addr, error) { return []netip.Addr{ipv6.Addr()}, nil })
 	})

@@ -17,7 +17,7 @@ func TestMain(m *testing.M) {
 
 func TestNames(t *testing.T) {
 	t.Parallel()
-	for name, want := range map[string]string{"nft": "nftables v", "iptables-nft": "iptables v", "nosuch": "nosuch: install the package"} {
+	for name, want := range map[string]string{"iptables-nft": "iptables v", "nosuch": "nosuch: install the package"} {
 		cmd := exec.Command(os.Args[0], "--version")
 		cmd.Args[0] = "/bin/" + name
 		if out, err := cmd.CombinedOutput(); !strings.HasPrefix(string(out), want) {

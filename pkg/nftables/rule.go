@@ -1,0 +1,153 @@
+package nftables
+
+import (
+	"encoding/binary"
+	"fmt"
+	"hash/fnv"
+	"net"
+	"net/netip"
+	"slices"
+
+	"github.com/google/nftables"
+	"github.com/google/nftables/expr"
+	"github.com/google/nftables/userdata"
+	"golang.org/x/sys/unix"
+)
+
+// statement is a match or an action of a rule. Its expressions are those that nft generates, so that nft can list them.
+// Each statement loads what it needs into register 1.
+type statement = []expr.Any
+
+// rule is a rule of an inet table.
+type rule struct {
+	comment string
+	exprs   []expr.Any
+}
+
+// newRule returns a rule for IPv4 and IPv6.
+func newRule(comment string, statements ...statement) rule {
+	return rule{comment, slices.Concat(statements...)}
+}
+
+// userData is the comment as the kernel stores it. The kernel does not return expressions as they were written, so the
+// comment ends with their checksum, by which rules are compared.
+func (r rule) userData() []byte {
+	h := fnv.New32a()
+	for _, e := range r.exprs {
+		b, _ := expr.Marshal(byte(nftables.TableFamilyINet), e) // the transaction reports the error
+		h.Write(b)
+	}
+	return userdata.AppendString(nil, userdata.TypeComment, fmt.Sprintf("%s #%08x", r.comment, h.Sum32()))
+}
+
+// ipFamily has what differs between the rules for IPv4 and IPv6.
+type ipFamily struct {
+	suffix       string // of the names of sets
+	note         string // the end of comments
+	proto        byte
+	addrType     nftables.SetDatatype
+	saddr, daddr uint32 // offsets in the header, in bytes
+	ctDaddr      expr.CtKey
+	multicast    netip.Prefix
+}
+
+func ipv4() ipFamily {
+	return ipFamily{"4", "", unix.NFPROTO_IPV4, nftables.TypeIPAddr, 12, 16, expr.CtKeyDSTIP,
+		netip.MustParsePrefix("224.0.0.0/4")}
+}
+
+func ipv6() ipFamily {
+	return ipFamily{"6", ", IPv6", unix.NFPROTO_IPV6, nftables.TypeIP6Addr, 8, 24, expr.CtKeyDSTIP6,
+		netip.MustParsePrefix("ff00::/8")}
+}
+
+func familyOf(a netip.Addr) ipFamily {
+	if a.Is4() {
+		return ipv4()
+	}
+	return ipv6()
+}
+
+// rule returns a rule for packets of this family.
+func (f ipFamily) rule(comment string, statements ...statement) rule {
+	return newRule(comment+f.note, metaIs(expr.MetaKeyNFPROTO, expr.CmpOpEq, f.proto), slices.Concat(statements...))
+}
+
+// address loads the address at an offset of the IP header.
+func (f ipFamily) address(offset uint32) expr.Any {
+	return &expr.Payload{DestRegister: 1, Base: expr.PayloadBaseNetworkHeader, Offset: offset, Len: f.addrType.Bytes}
+}
+
+// in is "ip saddr @set", for the address at an offset.
+func (f ipFamily) in(offset uint32, set string) statement {
+	return statement{f.address(offset), &expr.Lookup{SourceRegister: 1, SetName: set + f.suffix}}
+}
+
+// notIn is "ip saddr != @set".
+func (f ipFamily) notIn(offset uint32, set string) statement {
+	return statement{f.address(offset), &expr.Lookup{SourceRegister: 1, SetName: set + f.suffix, Invert: true}}
+}
+
+// prefix is "ip saddr 10.5.0.0/16", or with expr.CmpOpNeq "ip saddr != 10.5.0.0/16".
+func (f ipFamily) prefix(offset uint32, op expr.CmpOp, p netip.Prefix) statement {
+	mask := net.CIDRMask(p.Bits(), p.Addr().BitLen())
+	return statement{f.address(offset), bitwise(mask, make([]byte, len(mask))),
+		&expr.Cmp{Op: op, Register: 1, Data: p.Addr().AsSlice()}}
+}
+
+// sentTo is "ct original ip daddr @set". It matches connections of this family only.
+func (f ipFamily) sentTo(set string) statement {
+	return statement{&expr.Ct{Register: 1, Key: f.ctDaddr}, &expr.Lookup{SourceRegister: 1, SetName: set + f.suffix}}
+}
+
+// snatByInterface is "snat ip to oifname map @name". It translates packets of this family only.
+func (f ipFamily) snatByInterface(name string) statement {
+	return statement{
+		&expr.Meta{Key: expr.MetaKeyOIFNAME, Register: 1},
+		&expr.Lookup{SourceRegister: 1, DestRegister: 1, IsDestRegSet: true, SetName: name + f.suffix},
+		&expr.NAT{Type: expr.NATTypeSourceNAT, Family: uint32(f.proto), RegAddrMin: 1},
+	}
+}
+
+// metaIs compares a key of one byte, as in "meta l4proto udp".
+func metaIs(key expr.MetaKey, op expr.CmpOp, value byte) statement {
+	return statement{&expr.Meta{Key: key, Register: 1}, &expr.Cmp{Op: op, Register: 1, Data: []byte{value}}}
+}
+
+// transportIn looks up length bytes at an offset of the transport header.
+func transportIn(offset, length uint32, set *nftables.Set) statement {
+	return statement{
+		&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Offset: offset, Len: length},
+		&expr.Lookup{SourceRegister: 1, SetName: set.Name, SetID: set.ID},
+	}
+}
+
+// hasBit matches if a bit is set in the 32 bits that load reads.
+func hasBit(load expr.Any, bit uint32) statement {
+	return statement{load, bitwise(hostOrder(bit), hostOrder(0)), &expr.Cmp{Op: expr.CmpOpNeq, Register: 1, Data: hostOrder(0)}}
+}
+
+// isDNAT is "ct status dnat".
+func isDNAT() statement {
+	const dstNAT = 1 << 5 // IPS_DST_NAT of linux/netfilter/nf_conntrack_common.h
+	return hasBit(&expr.Ct{Register: 1, Key: expr.CtKeySTATUS}, dstNAT)
+}
+
+// setMark is "meta mark set meta mark | 0x1000".
+func setMark() statement {
+	return statement{
+		&expr.Meta{Key: expr.MetaKeyMARK, Register: 1},
+		bitwise(hostOrder(^uint32(mark)), hostOrder(mark)),
+		&expr.Meta{Key: expr.MetaKeyMARK, Register: 1, SourceRegister: true},
+	}
+}
+
+func accept() statement { return statement{&expr.Verdict{Kind: expr.VerdictAccept}} }
+
+func drop() statement { return statement{&expr.Verdict{Kind: expr.VerdictDrop}} }
+
+func bitwise(mask, xor []byte) expr.Any {
+	return &expr.Bitwise{SourceRegister: 1, DestRegister: 1, Len: uint32(len(mask)), Mask: mask, Xor: xor}
+}
+
+func hostOrder(v uint32) []byte { return binary.NativeEndian.AppendUint32(nil, v) }
