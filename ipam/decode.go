@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"reflect"
 	"slices"
 	"strings"
@@ -31,12 +32,7 @@ func DecodeStrict(data []byte, path string, v any, ignored ...string) error {
 		return &FieldError{Path: path, Msg: "must be an object, not null", Code: CodeDecode}
 	}
 	known := jsonKeys(reflect.TypeOf(v).Elem())
-	keys := make([]string, 0, len(raw))
-	for k := range raw {
-		keys = append(keys, k)
-	}
-	slices.Sort(keys)
-	for _, k := range keys {
+	for _, k := range slices.Sorted(maps.Keys(raw)) {
 		if slices.Contains(ignored, k) {
 			delete(raw, k)
 			continue

@@ -130,9 +130,8 @@ func (s SharedResources) UsesSharedLink() bool {
 	return s.VLAN != 0 || s.HostAccess || s.KeepsSegment
 }
 
-// IsZero reports whether nothing is shared; Parent and Masquerade alone do not count. encoding/json
-// calls it for omitzero.
-func (s SharedResources) IsZero() bool {
+// IsEmpty reports whether nothing is shared; Parent and Masquerade alone do not count.
+func (s SharedResources) IsEmpty() bool {
 	return !s.UsesSharedLink() && s.ParentMode == "" && s.NetworkObject == "" && s.Segment == Segment{} && !s.Guard
 }
 

@@ -177,7 +177,7 @@ func (t *tx) store(out *ipam.Allocation, req ipam.AllocateRequest, choices []cho
 	if out.Existing {
 		same := next
 		same.Since = old.Since
-		if bytes.Equal(encode(&same, attachmentFields), encode(&old, attachmentFields)) {
+		if bytes.Equal(encode(same), encode(old)) {
 			out.Record = old
 			return nil
 		}
@@ -331,7 +331,7 @@ func (c *chooser) checkOwnerHasNoAddress(i int) error {
 		return nil
 	}
 	network := join(a.Network)
-	return scanRecords(c.tx, bucketAttachment, network, network, attachmentFields, func(r ipam.AttachmentRecord) (bool, error) {
+	return scanRecords(c.tx, bucketAttachment, network, network, func(r ipam.AttachmentRecord) (bool, error) {
 		if r.Owner != owner || r.Tenant != p.Tenant || r.Attachment.IfName != a.IfName || r.Attachment.ContainerID == a.ContainerID {
 			return true, nil
 		}

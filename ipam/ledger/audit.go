@@ -62,27 +62,6 @@ func (l auditLine) attachment() ipam.AttachmentID {
 	return ipam.AttachmentID{Network: l.Network, ContainerID: l.ContainerID, IfName: l.IfName}
 }
 
-// appendTo appends the line as JSON. It does not pass the struct to encoding/json, which would take longer to build an encoder
-// for it than the line takes to write.
-func (l auditLine) appendTo(b []byte) []byte {
-	begin := byte('{')
-	for _, f := range [...][2]string{
-		{"time", l.Time.Format(time.RFC3339Nano)}, {"boot", l.Boot}, {"event", l.Event}, {"address", l.Address.String()},
-		{"pool", l.Pool}, {"poolUID", l.PoolUID}, {"block", l.Block}, {"tenant", l.Tenant}, {"network", l.Network}, {"containerID", l.ContainerID},
-		{"ifName", l.IfName}, {"owner", l.Owner}, {"mac", l.MAC}, {"netns", l.Netns}, {"sticky", string(l.Sticky)}, {"stickyFor", l.StickyFor},
-	} {
-		if f[1] != "" {
-			value, _ := json.Marshal(f[1]) // always succeeds for a string
-			b = append(append(append(b, begin, '"'), f[0]...), '"', ':')
-			b, begin = append(b, value...), ','
-		}
-	}
-	if l.Requested {
-		b = append(b, `,"requested":true`...)
-	}
-	return append(b, '}', '\n')
-}
-
 // log adds a line that is written to the audit log after the commit. block is the block of a cluster pool that contains the address.
 func (t *tx) log(event string, r ipam.AttachmentRecord, a netip.Addr, p ipam.Pool, block netip.Prefix, requested bool) {
 	line := auditLine{Time: t.now, Event: event, Address: a, Pool: r.Pool, PoolUID: r.PoolUID, Tenant: r.Tenant,
@@ -106,7 +85,7 @@ func (l *Ledger) appendAudit(boot string, lines []auditLine) {
 	var text []byte
 	for _, line := range lines {
 		line.Boot = boot
-		text = line.appendTo(text)
+		text = append(append(text, encode(line)...), '\n')
 	}
 	const flags = os.O_WRONLY | os.O_APPEND | os.O_CREATE
 	f, err := fileutil.Open(l.o.AuditLog, flags, 0o600)
@@ -158,7 +137,7 @@ func readAuditFile(path string, fn func(auditLine)) error {
 	for lines := bufio.NewReader(f); ; {
 		text, err := lines.ReadBytes('\n')
 		var line auditLine
-		if json.Unmarshal(text, &line) == nil && line.Boot != "" {
+		if json.Unmarshal(text, &line) == nil && line.Boot != "" && line.Address.IsValid() {
 			fn(line)
 		}
 		if errors.Is(err, io.EOF) {

@@ -80,3 +80,15 @@ func TestMany(t *testing.T) {
 		t.Errorf("%d intervals for one", entries)
 	}
 }
+
+// BenchmarkAttachments measures the CPU time of reading 2,000 attachments, as the agent does after a change.
+func BenchmarkAttachments(b *testing.B) {
+	s := newScene(b, `{"subnet":"10.0.0.0/16"}`)
+	s.fill(2000)
+	start := cpuTime(b)
+	for b.Loop() {
+		_, err := s.Attachments(b.Context(), "")
+		must(b, err)
+	}
+	b.ReportMetric(float64(cpuTime(b)-start)/float64(b.N)/1000, "cpu-us")
+}

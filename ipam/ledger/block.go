@@ -21,14 +21,14 @@ const minKeepTime = 10 * time.Minute
 
 // claimedBlock is a block of a cluster pool that this node has claimed.
 type claimedBlock struct {
-	PoolUID string
-	CIDR    netip.Prefix
+	PoolUID string       `json:"poolUID"`
+	CIDR    netip.Prefix `json:"cidr"`
 	// Revision of the datastore record after this node's last confirmed write.
-	Revision int64
+	Revision int64 `json:"revision"`
 	// Releasing: no more addresses are allocated from the block.
-	Releasing bool
+	Releasing bool `json:"releasing,omitempty"`
 	// IdleSince is when the last address was released, or else when the block was added.
-	IdleSince time.Time
+	IdleSince time.Time `json:"idleSince,omitzero"`
 }
 
 func (b claimedBlock) available() bool { return b.CIDR.IsValid() && !b.Releasing }
@@ -46,7 +46,7 @@ func (t *tx) blockAt(tenant string, a netip.Addr) (b claimedBlock, claimed bool,
 	if !bytes.HasPrefix(k, join(tenant)) {
 		return b, false, nil
 	}
-	if b, err = decode(bucketBlock, k, v, blockFields); err != nil || !b.CIDR.Contains(a) {
+	if b, err = decode[claimedBlock](bucketBlock, k, v); err != nil || !b.CIDR.Contains(a) {
 		return claimedBlock{}, false, err
 	}
 	return b, true, nil
@@ -58,7 +58,7 @@ func (t *tx) overlapping(tenant string, cidr netip.Prefix) (b claimedBlock, foun
 	if found || err != nil {
 		return b, found, err
 	}
-	err = scanRecords(t, bucketBlock, join(tenant), addressKey(tenant, cidr.Addr()), blockFields, func(next claimedBlock) (bool, error) {
+	err = scanRecords(t, bucketBlock, join(tenant), addressKey(tenant, cidr.Addr()), func(next claimedBlock) (bool, error) {
 		if found = cidr.Contains(next.CIDR.Addr()); found {
 			b = next
 		}
@@ -98,7 +98,7 @@ func (t *tx) setBlock(tenant string, old, next claimedBlock) error {
 	if !next.CIDR.IsValid() {
 		return t.del(bucketBlock, key)
 	}
-	return put(t, bucketBlock, key, next, blockFields)
+	return put(t, bucketBlock, key, next)
 }
 
 // eachFree calls fn for each run of addresses without a record in an interval.
@@ -121,7 +121,7 @@ func (t *tx) eachFree(tenant string, i ipam.Interval, fn func(ipam.Interval) err
 // blocksOf calls fn with the claimed blocks of a pool, sorted by address.
 func (t *tx) blocksOf(p ipam.Pool, fn func(claimedBlock) error) error {
 	prefix := join(p.Tenant)
-	return scanRecords(t, bucketBlock, prefix, prefix, blockFields, func(b claimedBlock) (bool, error) {
+	return scanRecords(t, bucketBlock, prefix, prefix, func(b claimedBlock) (bool, error) {
 		if b.PoolUID != p.UID {
 			return true, nil
 		}
@@ -173,7 +173,7 @@ func (l *Ledger) PoolsOnNode(ctx context.Context, pools ...string) (map[string]b
 func (l *Ledger) PoolsWithBlocks(ctx context.Context) (uids []string, err error) {
 	err = l.view(ctx, func(t *tx) error {
 		uids = nil
-		return scanRecords(t, bucketBlock, nil, nil, blockFields, func(b claimedBlock) (bool, error) {
+		return scanRecords(t, bucketBlock, nil, nil, func(b claimedBlock) (bool, error) {
 			if !slices.Contains(uids, b.PoolUID) {
 				uids = append(uids, b.PoolUID)
 			}
@@ -197,7 +197,7 @@ func (t *tx) blocksOnNode(p ipam.Pool) (out []block.BlockOnNode, err error) {
 		return nil, err
 	}
 	prefix := join(p.Tenant)
-	err = scanRecords(t, bucketAddress, prefix, prefix, addressFields, func(r ipam.AddressRecord) (bool, error) {
+	err = scanRecords(t, bucketAddress, prefix, prefix, func(r ipam.AddressRecord) (bool, error) {
 		a := r.Address.Addr()
 		b, claimed, err := t.blockAt(p.Tenant, a)
 		if err != nil || r.Expired(t.now) || !countsFor(p, r, b) {
@@ -252,7 +252,7 @@ func addUse(b *block.BlockOnNode, r ipam.AddressRecord) {
 
 // usage returns the usage of a cluster pool on this node. Recent is at most block.MaxSpares.
 func (t *tx) usage(p ipam.Pool) (out block.Usage, err error) {
-	u, _, err := get(t, bucketPoolUsage, []byte(p.UID), usageFields)
+	u, _, err := get[poolUsage](t, bucketPoolUsage, []byte(p.UID))
 	if err != nil {
 		return out, err
 	}
@@ -278,14 +278,14 @@ func (t *tx) usage(p ipam.Pool) (out block.Usage, err error) {
 // poolUsage records the recent use of a cluster pool on this node.
 type poolUsage struct {
 	// LastUsed is when an address was allocated or released last.
-	LastUsed time.Time
+	LastUsed time.Time `json:"lastUsed"`
 	// Allocated are the times of the last allocations, at most block.MaxSpares.
-	Allocated []time.Time
+	Allocated []time.Time `json:"allocated,omitempty"`
 }
 
 // notePoolUse records the time of an allocation from a cluster pool, or of a release.
 func (t *tx) notePoolUse(uid string, allocated bool) error {
-	u, _, err := get(t, bucketPoolUsage, []byte(uid), usageFields)
+	u, _, err := get[poolUsage](t, bucketPoolUsage, []byte(uid))
 	if err != nil {
 		return err
 	}
@@ -294,7 +294,7 @@ func (t *tx) notePoolUse(uid string, allocated bool) error {
 		u.Allocated = append(u.Allocated, t.now)
 		u.Allocated = u.Allocated[max(0, len(u.Allocated)-block.MaxSpares):]
 	}
-	return put(t, bucketPoolUsage, []byte(uid), u, usageFields)
+	return put(t, bucketPoolUsage, []byte(uid), u)
 }
 
 // AddBlock adds a block that this node has claimed; revision is that of the confirmed claim. Containers that have addresses

@@ -42,11 +42,11 @@ func (t *tx) consistent() error {
 		return err
 	}
 	err = t.records(bucketAttachment, func(key, value []byte) error {
-		r, err := decode(bucketAttachment, key, value, attachmentFields)
+		r, err := decode[ipam.AttachmentRecord](bucketAttachment, key, value)
 		if err != nil {
 			return err
 		}
-		if !bytes.Equal(key, attachmentKey(r.Attachment)) || len(r.Addresses) == 0 && r.Shared.IsZero() {
+		if !bytes.Equal(key, attachmentKey(r.Attachment)) || len(r.Addresses) == 0 && r.Shared.IsEmpty() {
 			return fmt.Errorf("attachment %q is %+v", key, r)
 		}
 		for _, a := range r.Addresses {
@@ -84,7 +84,7 @@ func (t *tx) consistentAddresses(want map[string]map[string]string) (map[string]
 	addresses := map[string]ipam.AddressRecord{}
 	var used []netip.Addr
 	err := t.records(bucketAddress, func(key, value []byte) error {
-		r, err := decode(bucketAddress, key, value, addressFields)
+		r, err := decode[ipam.AddressRecord](bucketAddress, key, value)
 		if err != nil {
 			return err
 		}
@@ -118,7 +118,7 @@ func (t *tx) consistentBlocks(want map[string]map[string]string, addresses map[s
 	free := map[string][]netip.Addr{}
 	var last claimedBlock
 	err := t.records(bucketBlock, func(key, value []byte) error {
-		b, err := decode(bucketBlock, key, value, blockFields)
+		b, err := decode[claimedBlock](bucketBlock, key, value)
 		if err != nil {
 			return err
 		}
@@ -148,7 +148,7 @@ func (t *tx) consistentBlocks(want map[string]map[string]string, addresses map[s
 func (t *tx) consistentPools() error {
 	names := map[string]string{}
 	err := t.records(bucketPool, func(key, value []byte) error {
-		p, err := decode(bucketPool, key, value, poolFields)
+		p, err := decode[ipam.Pool](bucketPool, key, value)
 		if err == nil && string(key) != p.ID() {
 			err = fmt.Errorf("the key of pool %+v is %q", p, key)
 		}

@@ -250,7 +250,7 @@ func (h *host) shared(l rtnl.Link, addrs []ipam.Address) (s ipam.SharedResources
 	for _, a := range addrs {
 		s.HostAccess = s.HostAccess || h.shimRoutes[link.ShimName(lower.Name)][a.Prefix.Addr()]
 	}
-	if s.IsZero() {
+	if s.IsEmpty() {
 		return ipam.SharedResources{}
 	}
 	return s
@@ -383,7 +383,7 @@ func (t *tx) addFound(r *ipam.AttachmentRecord, old ipam.AddressRecord, a ipam.A
 
 // addAttachment stores the record of a new attachment, if it has an address or shares something.
 func (t *tx) addAttachment(r ipam.AttachmentRecord) error {
-	if len(r.Addresses) == 0 && r.Shared.IsZero() {
+	if len(r.Addresses) == 0 && r.Shared.IsEmpty() {
 		return nil
 	}
 	return t.setAttachment(ipam.AttachmentRecord{}, r)

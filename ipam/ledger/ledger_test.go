@@ -393,3 +393,37 @@ func TestWithoutAttributes(t *testing.T) {
 		}
 	}
 }
+
+// TestRecordsComeBack: a record keeps shared resources that do not count alone, and one with bytes that JSON cannot
+// express still leads to its key.
+func TestRecordsComeBack(t *testing.T) {
+	t.Parallel()
+	s := newScene(t, "")
+	found := live("a", "10.0.0.10/24")
+	found.Attachment.IfName, found.Shared = "eth\xff\xfe", ipam.SharedResources{Parent: "eth1", Masquerade: true}
+	s.live = []ipam.DiscoveredAttachment{found}
+	all, err := s.Attachments(t.Context(), "")
+	if err != nil || len(all) != 1 || all[0].Shared != found.Shared {
+		t.Fatalf("%+v, %v", all, err)
+	}
+	_, err = s.Release(t.Context(), ipam.ReleaseRequest{Attachment: all[0].Attachment})
+	must(t, err)
+	if all, err := s.Attachments(t.Context(), ""); err != nil || len(all) != 0 {
+		t.Errorf("after the release: %+v, %v", all, err)
+	}
+}
+
+// TestDamagedRecord: a record that is not JSON makes the ledger count as damaged.
+func TestDamagedRecord(t *testing.T) {
+	t.Parallel()
+	s := newScene(t, "")
+	s.add("a")
+	s.live = []ipam.DiscoveredAttachment{live("a", "10.0.0.10/24")}
+	must(t, s.update(t.Context(), func(x *tx) error {
+		key, value := x.Bucket(bucketAttachment).Cursor().First()
+		return x.put(bucketAttachment, key, value[:len(value)/2])
+	}))
+	if all, err := s.Attachments(t.Context(), ""); err != nil || len(all) != 1 || len(s.logged) != 1 {
+		t.Errorf("%+v, %v, logged %q", all, err, s.logged)
+	}
+}

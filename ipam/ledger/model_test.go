@@ -218,7 +218,7 @@ func (m *model) allocated(out ipam.Allocation, requested []netip.Addr) {
 	if old, ok := m.attachments[r.Attachment]; ok && cmp.Equal(old, r, byValue) {
 		return
 	}
-	if len(r.Addresses) > 0 || !r.Shared.IsZero() {
+	if len(r.Addresses) > 0 || !r.Shared.IsEmpty() {
 		m.attachments[r.Attachment] = r
 	} else {
 		delete(m.attachments, r.Attachment)

@@ -121,7 +121,7 @@ func TestDiscoverParentInContainer(t *testing.T) {
 	t.Parallel()
 	h := &host{links: map[int]rtnl.Link{7: {Index: 7, Name: "eth1"}}}
 	l := rtnl.Link{Kind: "ipvlan", Mode: "l2", Parent: 7}
-	if got := h.shared(l, nil); !got.IsZero() {
+	if got := h.shared(l, nil); !got.IsEmpty() {
 		t.Errorf("parent in the container: %+v", got)
 	}
 	l.ParentNetnsID = new(int32)

@@ -12,13 +12,13 @@ import (
 
 // pool returns the pool with an ID.
 func (t *tx) pool(id string) (p ipam.Pool, known bool, err error) {
-	return get(t, bucketPool, []byte(id), poolFields)
+	return get[ipam.Pool](t, bucketPool, []byte(id))
 }
 
 // setPool stores a pool if it has changed.
 func (t *tx) setPool(p ipam.Pool) error {
 	key := []byte(p.ID())
-	if b := encode(&p, poolFields); !bytes.Equal(b, t.Bucket(bucketPool).Get(key)) {
+	if b := encode(p); !bytes.Equal(b, t.Bucket(bucketPool).Get(key)) {
 		return t.put(bucketPool, key, b)
 	}
 	return nil
@@ -26,7 +26,7 @@ func (t *tx) setPool(p ipam.Pool) error {
 
 // allPools returns the pools, without those that were deleted.
 func (t *tx) allPools() (pools []ipam.Pool, err error) {
-	err = scanRecords(t, bucketPool, nil, nil, poolFields, func(p ipam.Pool) (bool, error) {
+	err = scanRecords(t, bucketPool, nil, nil, func(p ipam.Pool) (bool, error) {
 		if len(p.RangeSets) > 0 {
 			pools = append(pools, p)
 		}
@@ -68,7 +68,7 @@ func (l *Ledger) SetPools(ctx context.Context, pools []ipam.Pool) error {
 			}
 		}
 		var deleted []ipam.Pool
-		err := scanRecords(t, bucketPool, nil, nil, poolFields, func(p ipam.Pool) (bool, error) {
+		err := scanRecords(t, bucketPool, nil, nil, func(p ipam.Pool) (bool, error) {
 			if p.UID != "" && !byUID[p.UID] {
 				deleted = append(deleted, p)
 			}

@@ -41,7 +41,7 @@ func (l *Ledger) Attachments(ctx context.Context, network string) (out []ipam.At
 	}
 	err = l.view(ctx, func(t *tx) error {
 		out = nil
-		return scanRecords(t, bucketAttachment, prefix, prefix, attachmentFields, func(r ipam.AttachmentRecord) (bool, error) {
+		return scanRecords(t, bucketAttachment, prefix, prefix, func(r ipam.AttachmentRecord) (bool, error) {
 			out = append(out, r)
 			return true, nil
 		})
@@ -81,7 +81,7 @@ func (l *Ledger) AttachmentsAt(ctx context.Context, a netip.Addr) (out []ipam.At
 func (l *Ledger) Addresses(ctx context.Context) (out []ipam.AddressRecord, err error) {
 	err = l.view(ctx, func(t *tx) error {
 		out = nil
-		return scanRecords(t, bucketAddress, nil, nil, addressFields, func(r ipam.AddressRecord) (bool, error) {
+		return scanRecords(t, bucketAddress, nil, nil, func(r ipam.AddressRecord) (bool, error) {
 			if r.State == ipam.Cooldown && r.PoolUID != "" {
 				// A new ledger has cooldowns from the audit log, also in blocks that another node may hold by now.
 				if _, claimed, err := t.blockAt(r.Tenant, r.Address.Addr()); err != nil || !claimed {
@@ -175,7 +175,7 @@ func (l *Ledger) Info(ctx context.Context) (Info, error) {
 		info.Addresses = map[string]int{}
 		info.ID, info.BootID = string(t.Bucket(bucketMeta).Get(keyID)), string(t.Bucket(bucketMeta).Get(keyBoot))
 		info.Attachments = t.Bucket(bucketAttachment).Stats().KeyN
-		return scanRecords(t, bucketAddress, nil, nil, addressFields, func(r ipam.AddressRecord) (bool, error) {
+		return scanRecords(t, bucketAddress, nil, nil, func(r ipam.AddressRecord) (bool, error) {
 			if !r.Expired(t.now) {
 				info.Addresses[string(r.State)]++
 			}

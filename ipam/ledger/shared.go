@@ -89,7 +89,7 @@ func (l *Ledger) SegmentUsers(ctx context.Context, vni, limit int) (users []ipam
 
 // userAt returns the record of an attachment by its key.
 func (t *tx) userAt(attachment []byte) (ipam.AttachmentRecord, error) {
-	r, found, err := get(t, bucketAttachment, attachment, attachmentFields)
+	r, found, err := get[ipam.AttachmentRecord](t, bucketAttachment, attachment)
 	if err == nil && !found {
 		err = fmt.Errorf("%w: a link is shared by %q, which has no record", ErrCorrupt, attachment)
 	}

@@ -3,6 +3,7 @@ package ledger
 import (
 	"bytes"
 	"encoding/binary"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"net/netip"
@@ -14,7 +15,7 @@ import (
 	"github.com/underlay-cni/underlay/ipam"
 )
 
-// The buckets. Records are encoded as in codec.go. In a key, parts of variable length end with a zero byte, except
+// The buckets. Records are JSON. In a key, parts of variable length end with a zero byte, except
 // the last one. addrKey encodes addresses.
 //
 // An address has one record for each tenant. Local pools and the cluster pools without a tenant belong to the tenant "". If
@@ -98,25 +99,38 @@ func (t *tx) del(bucket, key []byte) error {
 	return t.Bucket(bucket).Delete(key)
 }
 
+// encode returns a record as JSON.
+func encode(record any) []byte {
+	b, _ := json.Marshal(record) // always succeeds for the types of records
+	return b
+}
+
+func decode[T any](bucket, key, value []byte) (v T, err error) {
+	if err := json.Unmarshal(value, &v); err != nil {
+		return v, fmt.Errorf("%w: %s %q cannot be decoded: %w", ErrCorrupt, bucket, key, err)
+	}
+	return v, nil
+}
+
 // get returns the record of a key; found is false if there is none.
-func get[T any](t *tx, bucket, key []byte, fields func(*codec, *T)) (v T, found bool, err error) {
+func get[T any](t *tx, bucket, key []byte) (v T, found bool, err error) {
 	b := t.Bucket(bucket).Get(key)
 	if b == nil {
 		return v, false, nil
 	}
-	v, err = decode(bucket, key, b, fields)
+	v, err = decode[T](bucket, key, b)
 	return v, err == nil, err
 }
 
-func put[T any](t *tx, bucket, key []byte, v T, fields func(*codec, *T)) error {
-	return t.put(bucket, key, encode(&v, fields))
+func put[T any](t *tx, bucket, key []byte, v T) error {
+	return t.put(bucket, key, encode(v))
 }
 
 // scanRecords calls fn with the records whose keys begin with prefix, starting at the key from, until fn returns false.
-func scanRecords[T any](t *tx, bucket, prefix, from []byte, fields func(*codec, *T), fn func(T) (more bool, err error)) error {
+func scanRecords[T any](t *tx, bucket, prefix, from []byte, fn func(T) (more bool, err error)) error {
 	c := t.Bucket(bucket).Cursor()
 	for k, b := c.Seek(from); k != nil && bytes.HasPrefix(k, prefix); k, b = c.Next() {
-		v, err := decode(bucket, k, b, fields)
+		v, err := decode[T](bucket, k, b)
 		if err != nil {
 			return err
 		}
@@ -139,10 +153,14 @@ func (t *tx) scanIndex(bucket, prefix []byte, fn func(key, value []byte) (more b
 	return nil
 }
 
+// asDecoded returns a string as it comes back from a record: JSON replaces each byte that is not UTF-8. Keys have this
+// form, so that a decoded record leads to its own key, even if a container has given its interface such a name.
+func asDecoded(s string) string { return string([]rune(s)) }
+
 // join returns the beginning of a key: each part followed by a zero byte.
 func join(parts ...string) (key []byte) {
 	for _, p := range parts {
-		key = append(append(key, p...), 0)
+		key = append(append(key, asDecoded(p)...), 0)
 	}
 	return key
 }
@@ -150,18 +168,18 @@ func join(parts ...string) (key []byte) {
 func addressKey(tenant string, a netip.Addr) []byte { return append(join(tenant), addrKey(a)...) }
 
 func attachmentKey(a ipam.AttachmentID) []byte {
-	return []byte(a.Network + "\x00" + a.ContainerID + "\x00" + a.IfName)
+	return append(join(a.Network, a.ContainerID), asDecoded(a.IfName)...)
 }
 
 // address returns the record of a tenant's address; State is "" if the address is free.
 func (t *tx) address(tenant string, a netip.Addr) (ipam.AddressRecord, error) {
-	r, _, err := get(t, bucketAddress, addressKey(tenant, a), addressFields)
+	r, _, err := get[ipam.AddressRecord](t, bucketAddress, addressKey(tenant, a))
 	return r, err
 }
 
 // addresses calls fn with the records of a tenant's addresses in an interval.
 func (t *tx) addresses(tenant string, i ipam.Interval, fn func(ipam.AddressRecord) error) error {
-	return scanRecords(t, bucketAddress, join(tenant), addressKey(tenant, i.First), addressFields, func(r ipam.AddressRecord) (bool, error) {
+	return scanRecords(t, bucketAddress, join(tenant), addressKey(tenant, i.First), func(r ipam.AddressRecord) (bool, error) {
 		if !i.Contains(r.Address.Addr()) {
 			return false, nil
 		}
@@ -171,7 +189,7 @@ func (t *tx) addresses(tenant string, i ipam.Interval, fn func(ipam.AddressRecor
 
 // attachment returns the record of an attachment.
 func (t *tx) attachment(a ipam.AttachmentID) (r ipam.AttachmentRecord, found bool, err error) {
-	return get(t, bucketAttachment, attachmentKey(a), attachmentFields)
+	return get[ipam.AttachmentRecord](t, bucketAttachment, attachmentKey(a))
 }
 
 // setAddress replaces the record old of an address with next, of the same tenant. A zero record stands for a free address. All
@@ -197,7 +215,7 @@ func (t *tx) setAddress(old, next ipam.AddressRecord) error {
 			return err
 		}
 	}
-	return put(t, bucketAddress, addressKey(next.Tenant, a), next, addressFields)
+	return put(t, bucketAddress, addressKey(next.Tenant, a), next)
 }
 
 // setUsed updates the indexes used and free.
@@ -306,8 +324,8 @@ func (t *tx) setAttachment(old, next ipam.AttachmentRecord) error {
 			}
 		}
 	}
-	if len(next.Addresses) == 0 && next.Shared.IsZero() {
+	if len(next.Addresses) == 0 && next.Shared.IsEmpty() {
 		return t.del(bucketAttachment, attachmentKey(old.Attachment))
 	}
-	return put(t, bucketAttachment, attachmentKey(next.Attachment), next, attachmentFields)
+	return put(t, bucketAttachment, attachmentKey(next.Attachment), next)
 }

@@ -270,7 +270,7 @@ func (a *attempt) allocate(ctx context.Context) error {
 	switch {
 	case a.ipamType == BuiltinIPAM:
 		err = a.allocateAddresses(ctx, req)
-	case a.shared.IsZero():
+	case a.shared.IsEmpty():
 		return nil
 	default:
 		err = a.requestAllocation(ctx, req)

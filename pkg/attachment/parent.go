@@ -161,7 +161,7 @@ func (c *call) sharedResources(p parent) ipam.SharedResources {
 		s.ParentMode, s.Segment.VNI = c.linkType.ParentMode, p.vni
 	}
 	// A guarded link is a veth pair, so the kernel does not show its parent. Record the parent for the agent.
-	if !s.IsZero() || c.linkType.guarded && c.linkType.Veth == nil {
+	if !s.IsEmpty() || c.linkType.guarded && c.linkType.Veth == nil {
 		s.Parent = p.Name
 	}
 	s.Guard = c.Guard

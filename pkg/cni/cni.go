@@ -24,6 +24,7 @@ import (
 	"strings"
 	"syscall"
 	"time"
+	"unicode/utf8"
 
 	"github.com/containernetworking/cni/pkg/skel"
 	"github.com/containernetworking/cni/pkg/types"
@@ -146,6 +147,9 @@ func (p Plugin[C]) add(ctx context.Context, r *Request, conf C) error {
 func newRequest(a *skel.CmdArgs) (*Request, error) {
 	args, err := ParseArgs(a.Args)
 	r := &Request{ContainerID: a.ContainerID, Netns: a.Netns, IfName: a.IfName, Args: args, Path: a.Path, Stdin: a.StdinData}
+	if !utf8.ValidString(a.IfName) { // a result is JSON, and could not name the interface
+		err = Errorf(types.ErrInvalidEnvironmentVariables, "CNI_IFNAME: %q is not UTF-8", a.IfName)
+	}
 	if o := a.NetnsOverride; a.Netns == "" || o == "1" || strings.EqualFold(o, "true") {
 		return r, err
 	}

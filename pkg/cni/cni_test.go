@@ -10,6 +10,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/containernetworking/cni/pkg/skel"
 	"github.com/containernetworking/cni/pkg/types"
 	current "github.com/containernetworking/cni/pkg/types/100"
 	"github.com/google/go-cmp/cmp"
@@ -271,5 +272,14 @@ func TestPrintResult(t *testing.T) {
 				t.Errorf("%s, %v; want key %q", &b, err, tt.want)
 			}
 		})
+	}
+}
+
+func TestIfNameIsUTF8(t *testing.T) {
+	t.Parallel()
+	for name, refused := range map[string]bool{"eth0": false, "netzä": false, "eth\xff": true} {
+		if _, err := newRequest(&skel.CmdArgs{IfName: name}); (err != nil) != refused {
+			t.Errorf("%q: %v", name, err)
+		}
 	}
 }

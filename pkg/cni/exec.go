@@ -22,7 +22,7 @@ import (
 // gets the environment of this process and the whole network configuration.
 //
 // pkg/invoke of containernetworking/cni does the same, but links OpenTelemetry
-// since v1.3.1, which adds 1.7 MB to each plugin and 5 ms to each start.
+// since v1.3.1, which adds 5 ms to each start.
 type DelegatedPlugin struct {
 	Type string
 	Conf []byte
