@@ -12,10 +12,6 @@ const (
 	DefaultCooldown   = 30 * time.Second
 	DefaultQuarantine = 10 * time.Minute
 	DefaultStickyFor  = 24 * time.Hour
-	// DefaultRunDir holds the ledger and other files that are valid for one boot.
-	DefaultRunDir = "/run/underlay"
-	// DefaultDataDir holds what outlives a boot.
-	DefaultDataDir = "/var/lib/underlay"
 )
 
 // Config is the `ipam` object of a network configuration, checked.
@@ -46,8 +42,6 @@ type configJSON struct {
 	Exclude           []string            `json:"exclude"`
 	Routes            []json.RawMessage   `json:"routes"`
 	ResolvConf        string              `json:"resolvConf"`
-	DataDir           string              `json:"dataDir"` // for Dirs
-	RunDir            string              `json:"runDir"`
 	Sticky            string              `json:"sticky"`
 	StickyFor         string              `json:"stickyFor"`
 	Cooldown          string              `json:"cooldown"`
@@ -60,7 +54,8 @@ type configJSON struct {
 // a path that begins with "ipam" or "runtimeConfig".
 func Load(object json.RawMessage, network string, runtimeRanges [][]json.RawMessage) (Config, error) {
 	var j configJSON
-	if err := DecodeStrict(object, "ipam", &j); err != nil {
+	// host-local has a dataDir for each network; the networks of a host share one ledger.
+	if err := DecodeStrict(object, "ipam", &j, "dataDir"); err != nil {
 		return Config{}, err
 	}
 	c := Config{ResolvConf: j.ResolvConf, StatusOnExhausted: j.StatusOnExhausted}
@@ -126,19 +121,6 @@ func (c *Config) loadPool(j configJSON, network string, runtimeRanges [][]json.R
 		}
 	}
 	return nil
-}
-
-// Dirs returns dataDir and runDir of an `ipam` object, even if other keys are invalid: a DEL must find the
-// ledger.
-func Dirs(object json.RawMessage) (dataDir, runDir string) {
-	var w struct {
-		DataDir string `json:"dataDir"`
-		RunDir  string `json:"runDir"`
-	}
-	if json.Unmarshal(object, &w) != nil {
-		return "", ""
-	}
-	return w.DataDir, w.RunDir
 }
 
 // LoadReuse sets when released addresses are available to others, from the keys of a configuration; "" means the default. Errors are

@@ -124,7 +124,7 @@ func TestLoadRefuses(t *testing.T) {
 
 func TestLoadCluster(t *testing.T) {
 	t.Parallel()
-	got, err := Load(json.RawMessage(`{"type":"underlay","pool":"tenant-a","routes":[{"dst":"0.0.0.0/0"}],"resolvConf":"/r","statusOnExhausted":true,"dataDir":"/d","runDir":"/n"}`), "net", nil)
+	got, err := Load(json.RawMessage(`{"type":"underlay","pool":"tenant-a","routes":[{"dst":"0.0.0.0/0"}],"resolvConf":"/r","statusOnExhausted":true,"dataDir":"/d"}`), "net", nil)
 	if err != nil {
 		t.Fatal(err)
 	}

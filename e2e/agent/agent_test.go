@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"net"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -121,8 +120,8 @@ func TestAgentHangs(t *testing.T) {
 func TestSecondAgent(t *testing.T) {
 	t.Parallel()
 	m := newSingle(t)
-	out, err := exec.CommandContext(t.Context(), filepath.Join(e2etest.Ours, "underlayd"), "--config", m.ConfFile).CombinedOutput()
-	if err == nil || !strings.Contains(string(out), "another underlayd is running") {
+	out, err := m.Exec(t.Context(), filepath.Join(e2etest.Ours, "underlayd"), "--config", m.ConfFile)
+	if err == nil || !strings.Contains(err.Error(), "another underlayd is running") {
 		t.Errorf("%v\n%s", err, out)
 	}
 	e2etest.Attach(t, m.Host, "c1", e2etest.Conf(t, m.Host, nil)) // the first agent still works

@@ -6,7 +6,6 @@ import (
 	"net"
 	"net/http"
 	"net/netip"
-	"os"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -22,11 +21,7 @@ import (
 func TestSecondaryNetworks(t *testing.T) {
 	t.Parallel()
 	b := e2etest.NewLAN(t)
-	dir, err := os.MkdirTemp("", "n") // t.TempDir is too long for a socket
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer os.RemoveAll(dir)
+	dir := t.TempDir()
 	if err := binaries.Package(t.Context(), dir, "./plugins/networks"); err != nil {
 		t.Fatal(err)
 	}
@@ -44,7 +39,7 @@ func TestSecondaryNetworks(t *testing.T) {
 		}
 		networks = append(networks, api.PodNetwork{Name: fmt.Sprint("default/lan", i), IfName: fmt.Sprint("net", i+1), Config: json.RawMessage(e2etest.Chain(t, fmt.Sprint("lan", i), plugin))})
 	}
-	socket, err := net.Listen("unix", filepath.Join(dir, api.SocketName))
+	socket, err := net.Listen("unix", filepath.Join(b.H1.RunDir, api.SocketName))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -61,7 +56,7 @@ func TestSecondaryNetworks(t *testing.T) {
 	e2etest.Exec(t, b.H1.Namespace, "sysctl", "-qw", "net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1")
 	e2etest.Exec(t, b.H1.Namespace, "nft", "add table inet services; add chain inet services from { type nat hook postrouting priority 90; }; "+
 		"add rule inet services from ip saddr 192.0.2.0/24 ip daddr 10.5.0.0/16 masquerade; add rule inet services from ip6 saddr 2001:db8::/64 ip6 daddr fd05::/32 masquerade")
-	conf := e2etest.Chain(t, "pods", first, e2etest.Keys{"type": "networks", "runDir": dir, "dataDir": filepath.Join(dir, "pods")})
+	conf := e2etest.Chain(t, "pods", first, e2etest.Keys{"type": "networks"})
 	for _, defaultRoute := range []string{"eth0", "net2"} {
 		if defaultRoute == "net2" {
 			networks[1].Gateways = []netip.Addr{netip.MustParseAddr("192.0.2.2"), netip.MustParseAddr("2001:db8::2")}

@@ -49,7 +49,7 @@ func newOperator(t *testing.T, m *e2etest.Node) *operator {
 			t.Fatal(err)
 		}
 	}
-	script := fmt.Sprintf("#!/bin/sh\nexec %s/underlayctl --config %s --data-dir %s --run-dir %s \"$@\"\n", e2etest.Ours, m.ConfFile, m.DataDir, m.RunDir)
+	script := fmt.Sprintf("#!/bin/sh\nexec %s/underlayctl --config %s \"$@\"\n", e2etest.Ours, m.ConfFile)
 	if err := os.WriteFile(filepath.Join(o.dir, "bin", "underlayctl"), []byte(script), 0o700); err != nil {
 		t.Fatal(err)
 	}

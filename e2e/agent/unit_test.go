@@ -52,7 +52,7 @@ func TestUnit(t *testing.T) {
 	h1.Cmd = exec.Command("sh", "-c", `hostname "$0" && exec "$@"`, h1.Name,
 		"setpriv", "--bounding-set="+bounds, "--no-new-privs", filepath.Join(e2etest.Ours, "underlayd"), "--config", h1.ConfFile)
 	h1.Cmd.SysProcAttr = &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWUTS}
-	h1.Cmd.Stderr = h1.Log
+	h1.Cmd.Env, h1.Cmd.Stderr = append(os.Environ(), h1.DirEnv()...), h1.Log
 	err = h1.Do(h1.Cmd.Start)
 	h1.Mu.Unlock()
 	if err != nil {

@@ -60,19 +60,17 @@ func (b *bench) comparePools(ctx context.Context) (err error) {
 	defer func() { err = errors.Join(err, s.Stop()) }()
 	var variants []variant
 	for _, name := range []string{localPool, clusterPool} {
-		dir := filepath.Join(b.scratch, "agent", "pools", fmt.Sprint(len(variants)))
-		place := object{"dataDir": filepath.Join(dir, "data"), "runDir": filepath.Join("/run", "agent", "pools", fmt.Sprint(len(variants)))}
-		conf := object{"type": "underlay", "ipam": ipv4.ipam("underlay"), "dataDir": place["dataDir"], "runDir": place["runDir"]}
+		dir := b.dirs("agent", "pools", fmt.Sprint(len(variants)))
+		conf, agent := object{"type": "underlay", "ipam": ipv4.ipam("underlay")}, object{"node": "n1"}
 		if name == clusterPool {
 			conf["ipam"] = object{"type": "underlay", "pool": "a"}
-			place["datastore"] = object{"etcd": object{"endpoints": []string{s.Endpoint}}}
+			agent["datastore"] = object{"etcd": object{"endpoints": []string{s.Endpoint}}}
 		}
-		place["node"] = "n1"
 		v, err := newVariant(name, b.bin, dir, conf)
 		if err != nil {
 			return err
 		}
-		cmd, err := b.launchAgent(ctx, place)
+		cmd, err := b.launchAgent(ctx, dir, agent)
 		if err != nil {
 			return err
 		}
@@ -115,39 +113,32 @@ func (b *bench) compareAgent(ctx context.Context) (err error) {
 		}
 		variants = append(variants, v)
 		if name == withAgent {
-			stop, err := b.startAgent(ctx, conf)
-			if err != nil {
-				return err
+			cmd, launchErr := b.launchAgent(ctx, b.dirs("agent", name), object{})
+			if launchErr != nil {
+				return launchErr
 			}
-			defer func() { err = errors.Join(err, stop()) }()
+			defer func() { err = errors.Join(err, stopAgent(cmd)) }()
 		}
 	}
 	return b.alternate(ctx, sectionAgent, b.rounds, variants)
 }
 
-// startAgent starts an agent with the directories of a configuration and returns when it
-// is ready.
-func (b *bench) startAgent(ctx context.Context, conf object) (stop func() error, err error) {
-	cmd, err := b.launchAgent(ctx, object{"dataDir": conf["dataDir"], "runDir": conf["runDir"]})
-	return func() error { return stopAgent(cmd) }, err
-}
-
-// launchAgent starts an agent with the directories of a configuration and waits until it
-// is ready.
-func (b *bench) launchAgent(ctx context.Context, conf object) (*exec.Cmd, error) {
+// launchAgent starts an agent and waits until it is ready.
+func (b *bench) launchAgent(ctx context.Context, dir dirs, conf object) (*exec.Cmd, error) {
 	text, err := json.Marshal(conf)
 	if err != nil {
 		return nil, err
 	}
-	file := filepath.Join(filepath.Dir(conf["dataDir"].(string)), "underlayd.json")
-	if err := errors.Join(makeLedger(conf, 0), os.MkdirAll(filepath.Dir(file), 0o755), os.WriteFile(file, text, 0o600)); err != nil {
+	file := filepath.Join(dir.root, "underlayd.json")
+	if err := errors.Join(makeLedger(dir, 0), os.MkdirAll(filepath.Dir(file), 0o755), os.WriteFile(file, text, 0o600)); err != nil {
 		return nil, err
 	}
 	cmd := exec.CommandContext(ctx, filepath.Join(b.bin, "underlayd"), "--config", file)
+	cmd.Env = append(os.Environ(), dir.env()...)
 	if err := cmd.Start(); err != nil {
 		return nil, err
 	}
-	c := api.NewClient(conf["runDir"].(string))
+	c := api.NewClient(dir.run)
 	defer c.Close()
 	for range 1000 {
 		var s api.Status
@@ -182,12 +173,11 @@ func (b *bench) shared(ctx context.Context) (err error) {
 		c     *client.Client
 	}{{fewAllocated, 100, nil}, {manyAllocated, 60_000, nil}}
 	for i, p := range places {
-		dir := filepath.Join(b.scratch, "agent", "clients", fmt.Sprint(p.level))
-		conf := object{"dataDir": filepath.Join(dir, "data"), "runDir": filepath.Join("/run", "agent", "clients", fmt.Sprint(p.level))}
-		if err := makeLedger(conf, p.level); err != nil {
+		dir := b.dirs("agent", "clients", fmt.Sprint(p.level))
+		if err := makeLedger(dir, p.level); err != nil {
 			return err
 		}
-		places[i].c = client.New(client.Dirs(conf["dataDir"].(string), conf["runDir"].(string), nil))
+		places[i].c = client.New(dir.run, dir.data)
 	}
 	size := max(clients, b.rounds)
 	for round := range clientsRounds {

@@ -231,9 +231,9 @@ func (b *bench) resident(ctx context.Context) error {
 // objects.
 func (b *bench) weighAgent(ctx context.Context, others scale.Others, want holding) (size int64, err error) {
 	name := fmt.Sprint("resident-", others.Nodes, others.Backend)
-	dir := filepath.Join(b.scratch, name)
+	dir := b.dirs(name)
 	conf := object{
-		"node": "measured", "dataDir": filepath.Join(dir, "data"), "runDir": filepath.Join("/run", name),
+		"node":       "measured",
 		"interfaces": object{"underlay": object{"name": parent}}, // other nodes reach it there
 	}
 	leave, err := besideOthers()
@@ -252,15 +252,15 @@ func (b *bench) weighAgent(ctx context.Context, others scale.Others, want holdin
 		}
 		conf["datastore"] = object{"etcd": object{"endpoints": []string{s.Endpoint}}}
 	}
-	cmd, err := b.launchAgent(ctx, conf)
+	cmd, err := b.launchAgent(ctx, dir, conf)
 	if err != nil {
 		return 0, err
 	}
 	defer func() { err = errors.Join(err, stopAgent(cmd)) }()
 	if others.Segment != 0 {
 		v, err := newVariant(name, b.bin, dir,
-			object{"type": "vxlan", "mode": "segment", "master": parent, "vni": others.Segment, "dataDir": conf["dataDir"], "runDir": conf["runDir"]},
-			object{"type": "macvlan", "ipam": object{"type": "underlay", "pool": scale.SegmentPool}, "dataDir": conf["dataDir"], "runDir": conf["runDir"]})
+			object{"type": "vxlan", "mode": "segment", "master": parent, "vni": others.Segment},
+			object{"type": "macvlan", "ipam": object{"type": "underlay", "pool": scale.SegmentPool}})
 		if err != nil {
 			return 0, err
 		}

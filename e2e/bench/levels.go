@@ -33,16 +33,13 @@ func (b *bench) levels(ctx context.Context) error {
 // filled returns a variant of an IPAM plugin whose first addresses are already allocated.
 func (b *bench) filled(plugin string, level int) (variant, error) {
 	name := levelName(plugin, level)
-	dir := filepath.Join(b.scratch, "levels", name)
-	data := filepath.Join(dir, "data")
+	dir := b.dirs("levels", name)
 	section := ipv4.ipam(plugin)
-	section["dataDir"] = data
+	section["dataDir"] = dir.data
 	conf := object{"type": plugin, "ipam": section}
 	binaries, fill := referenceDir(b.scratch), fillHostLocal
 	if plugin == ipamOurs {
 		binaries, fill = b.bin, makeLedger
-		conf["dataDir"], conf["runDir"] = data, filepath.Join("/run/levels", name)
-		delete(section, "dataDir")
 	}
 	v, err := newVariant(name, binaries, dir, conf)
 	if err != nil {
@@ -51,7 +48,7 @@ func (b *bench) filled(plugin string, level int) (variant, error) {
 	if plugin == ipamHostLocal && level >= 10000 {
 		v.every = level / 5000 // the calls take seconds
 	}
-	return v, fill(conf, level)
+	return v, fill(dir, level)
 }
 
 // levelName returns the name of the variant with this number of allocated addresses.
@@ -61,8 +58,8 @@ func levelName(plugin string, level int) string {
 
 // fillHostLocal writes host-local's files: one for each address with its container, and
 // one with the last allocated address.
-func fillHostLocal(conf object, n int) error {
-	dir := filepath.Join(conf["ipam"].(object)["dataDir"].(string), network)
+func fillHostLocal(d dirs, n int) error {
+	dir := filepath.Join(d.data, network)
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return err
 	}
@@ -77,9 +74,9 @@ func fillHostLocal(conf object, n int) error {
 	return os.WriteFile(filepath.Join(dir, "last_reserved_ip.0"), []byte(last.String()), 0o600)
 }
 
-// makeLedger creates the ledger of a configuration as if n containers had been found. The
+// makeLedger creates the ledger of a variant as if n containers had been found. The
 // measured programs cannot do that, because they are not in the host's mount namespace.
-func makeLedger(conf object, n int) error {
+func makeLedger(d dirs, n int) error {
 	subnet := netip.MustParsePrefix(ipv4.subnet)
 	gateway := netip.MustParseAddr(ipv4.gateway)
 	found := make([]ipam.DiscoveredAttachment, n)
@@ -93,7 +90,7 @@ func makeLedger(conf object, n int) error {
 		}
 	}
 	l := ledger.New(ledger.Options{
-		RunDir: conf["runDir"].(string), AuditLog: filepath.Join(conf["dataDir"].(string), "audit.jsonl"),
+		RunDir: d.run, AuditLog: filepath.Join(d.data, "audit.jsonl"),
 		Discover: func() ([]ipam.DiscoveredAttachment, error) { return found, nil },
 		Logf:     func(string, ...any) {},
 	})

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"os"
-	"path/filepath"
 	"sync"
 	"time"
 )
@@ -87,11 +86,10 @@ func (b *bench) macvlan(section, name, binaries, ipam string, p pool) (variant, 
 }
 
 func (b *bench) network(conf object, section, name, binaries, ipam string, p pool) (variant, error) {
-	dir := filepath.Join(b.scratch, section, name)
+	dir := b.dirs(section, name)
 	conf["master"] = parent
 	if binaries == b.bin {
-		conf["dataDir"], conf["runDir"] = filepath.Join(dir, "data"), filepath.Join("/run", section, name)
-		if err := makeLedger(conf, 0); err != nil {
+		if err := makeLedger(dir, 0); err != nil {
 			return variant{}, err
 		}
 	}
@@ -99,7 +97,7 @@ func (b *bench) network(conf object, section, name, binaries, ipam string, p poo
 		conf["ipam"] = p.ipam(ipam)
 	}
 	if ipam == "host-local" {
-		conf["ipam"].(object)["dataDir"] = filepath.Join(dir, "data")
+		conf["ipam"].(object)["dataDir"] = dir.data
 	}
 	if binaries == baselineDir(b.scratch) {
 		conf["type"] = "baseline"

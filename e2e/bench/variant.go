@@ -4,10 +4,14 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"os"
 	"path/filepath"
 	"time"
 
 	"github.com/containernetworking/cni/libcni"
+
+	"github.com/underlay-cni/underlay/e2e/lab"
+	"github.com/underlay-cni/underlay/ipam"
 )
 
 // Names of the variants, as in the report and the budgets.
@@ -52,9 +56,22 @@ type variant struct {
 	cni   *libcni.CNIConfig
 }
 
-// newVariant returns a variant with a chain of plugins. The network's files are below
-// dir.
-func newVariant(name, binaries, dir string, plugins ...object) (variant, error) {
+// dirs are the directories of a variant, which is measured as if it had the host alone.
+type dirs struct{ root, run, data string }
+
+// dirs returns the directories for a name of several parts.
+func (b *bench) dirs(parts ...string) dirs {
+	name := filepath.Join(parts...)
+	root := filepath.Join(b.scratch, name)
+	return dirs{root: root, run: filepath.Join("/run", name), data: filepath.Join(root, "data")}
+}
+
+func (d dirs) env() []string {
+	return []string{ipam.RunDirEnv + "=" + d.run, ipam.DataDirEnv + "=" + d.data}
+}
+
+// newVariant returns a variant with a chain of plugins.
+func newVariant(name, binaries string, dir dirs, plugins ...object) (variant, error) {
 	text, err := json.Marshal(object{"cniVersion": "1.1.0", "name": network, "plugins": plugins})
 	if err != nil {
 		return variant{}, err
@@ -63,8 +80,8 @@ func newVariant(name, binaries, dir string, plugins ...object) (variant, error) 
 	if err != nil {
 		return variant{}, fmt.Errorf("configure %s: %w", name, err)
 	}
-	cache := filepath.Join(dir, "cache")
-	return variant{name: name, list: list, cni: libcni.NewCNIConfigWithCacheDir([]string{binaries}, cache, nil)}, nil
+	cache, exec := filepath.Join(dir.root, "cache"), lab.PluginExec(os.Stderr, dir.env())
+	return variant{name: name, list: list, cni: libcni.NewCNIConfigWithCacheDir([]string{binaries}, cache, exec)}, nil
 }
 
 // attachment is one container's interface on a variant's network.

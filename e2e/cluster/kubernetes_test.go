@@ -64,7 +64,7 @@ func TestClusterKubernetes(t *testing.T) {
 	}
 	h1, h2, h3 := c.Nodes[0], c.Nodes[1], c.Nodes[2]
 	controller := exec.Command(filepath.Join(e2etest.Ours, "underlayd"), "--controller", "--config", h1.ConfFile)
-	controller.Stderr = h1.Log
+	controller.Env, controller.Stderr = append(os.Environ(), h1.DirEnv()...), h1.Log
 	if err := h1.Do(controller.Start); err != nil {
 		t.Fatal(err)
 	}

@@ -108,7 +108,7 @@ func TestCluster(t *testing.T) {
 	e2etest.WantError(t, as[0].CNI.Check(t.Context(), conf, as[0].Runtime), e2etest.CodeCheck, "192.0.2.8/24")
 	// libcni would send DELs itself before GC, so the test passes the list of valid
 	// attachments directly.
-	collect := e2etest.ConfWithDirs(t, b.H1, e2etest.Keys{"ipam": onRed("")["ipam"], "cni.dev/valid-attachments": []types.GCAttachment{{ContainerID: rt.ContainerID, IfName: rt.IfName}}})
+	collect := e2etest.Conf(t, b.H1, e2etest.Keys{"ipam": onRed("")["ipam"], "cni.dev/valid-attachments": []types.GCAttachment{{ContainerID: rt.ContainerID, IfName: rt.IfName}}})
 	_, err = e2etest.Call{Verb: "GC"}.Run(t, b.H1, collect)
 	e2etest.WantOK(t, "GC", err)
 	if held := e2etest.ReadRecords(t, b.H1).Held(); len(held) != 1 || len(held[rt.ContainerID]) != 2 {
@@ -162,7 +162,7 @@ func TestClusterRefused(t *testing.T) {
 			if test.make != nil {
 				test.make(t, h)
 			}
-			conf := e2etest.ConfWithDirs(t, h, test.ipam)
+			conf := e2etest.Conf(t, h, test.ipam)
 			_, err := e2etest.Call{Verb: "STATUS"}.Run(t, h, conf)
 			if test.well {
 				e2etest.WantOK(t, "STATUS", err)
@@ -221,10 +221,10 @@ func TestClusterIPAM(t *testing.T) {
 		t.Errorf("held: %v", held)
 	}
 	e2etest.WantOK(t, "CHECK", calls.Check(t.Context(), e2etest.Conf(t, h, conf), rt))
-	_, err = e2etest.Call{Verb: "STATUS", Plugin: "underlay"}.Run(t, h, e2etest.ConfWithDirs(t, h, conf))
+	_, err = e2etest.Call{Verb: "STATUS", Plugin: "underlay"}.Run(t, h, e2etest.Conf(t, h, conf))
 	e2etest.WantOK(t, "STATUS", err)
 	e2etest.WantOK(t, "DEL", calls.Del(t.Context(), e2etest.Conf(t, h, conf), rt))
 	e2etest.WantNothingHeld(t, h)
-	_, err = e2etest.Call{Verb: "STATUS", Plugin: "underlay"}.Run(t, h, e2etest.ConfWithDirs(t, h, e2etest.Keys{"type": "ptp", "ipam": e2etest.IPAMKeys(`"pool": "blue"`)["ipam"]}))
+	_, err = e2etest.Call{Verb: "STATUS", Plugin: "underlay"}.Run(t, h, e2etest.Conf(t, h, e2etest.Keys{"type": "ptp", "ipam": e2etest.IPAMKeys(`"pool": "blue"`)["ipam"]}))
 	e2etest.WantError(t, err, e2etest.CodeStatus, `"blue"`)
 }

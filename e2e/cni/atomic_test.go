@@ -177,7 +177,7 @@ func TestAtomicPrint(t *testing.T) {
 			c1, rt := e2etest.NewContainer(t, h, "c1")
 			before := e2etest.RemainsOf(t, h, c1)
 
-			cmd := e2etest.Call{Verb: "ADD", Runtime: rt}.Command(t, e2etest.ConfWithDirs(t, h, e2etest.Keys{"hostAccess": true}))
+			cmd := e2etest.Call{Verb: "ADD", Runtime: rt}.Command(t, h, e2etest.Conf(t, h, e2etest.Keys{"hostAccess": true}))
 			stdout, gone := test.stdout(t)
 			defer stdout.Close()
 			cmd.Stdout = stdout

@@ -128,8 +128,8 @@ func TestCheckNeedsPrevResult(t *testing.T) {
 	t.Parallel()
 	h := e2etest.OneHost(t)
 	a := e2etest.Attach(t, h, "c1", e2etest.Conf(t, h, nil))
-	_, err := e2etest.Call{Verb: "CHECK", Runtime: a.Runtime}.Run(t, h, e2etest.ConfWithDirs(t, h, nil))
+	_, err := e2etest.Call{Verb: "CHECK", Runtime: a.Runtime}.Run(t, h, e2etest.Conf(t, h, nil))
 	e2etest.WantError(t, err, e2etest.CodeConfig, "prevResult")
-	_, err = e2etest.Call{Verb: "CHECK", Runtime: a.Runtime}.Run(t, h, e2etest.ConfWithDirs(t, h, e2etest.Keys{"prevResult": e2etest.Keys{"cniVersion": "1.1.0"}}))
+	_, err = e2etest.Call{Verb: "CHECK", Runtime: a.Runtime}.Run(t, h, e2etest.Conf(t, h, e2etest.Keys{"prevResult": e2etest.Keys{"cniVersion": "1.1.0"}}))
 	e2etest.WantError(t, err, e2etest.CodeCheck, "prevResult", "eth0")
 }

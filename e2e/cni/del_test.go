@@ -232,13 +232,13 @@ func TestDelWithoutLedger(t *testing.T) {
 	t.Parallel()
 	h := e2etest.OneHost(t)
 	a := e2etest.Attach(t, h, "c1", e2etest.Conf(t, h, nil))
-	_, err := e2etest.Call{Verb: "DEL", Runtime: a.Runtime, Through: []string{"unshare", "--mount", "sh", "-c", readOnly, h.RunDir}}.Run(t, h, e2etest.ConfWithDirs(t, h, nil))
+	_, err := e2etest.Call{Verb: "DEL", Runtime: a.Runtime, Through: []string{"unshare", "--mount", "sh", "-c", readOnly, h.RunDir}}.Run(t, h, e2etest.Conf(t, h, nil))
 	e2etest.WantOK(t, "DEL", err)
 	e2etest.WantNoLink(t, a.Namespace)
 	if held := e2etest.ReadRecords(t, h).Held()[a.ID]; len(held) != 2 {
 		t.Errorf("held after DEL: %v; the ledger could be written", held)
 	}
-	_, err = e2etest.Call{Verb: "GC"}.Run(t, h, e2etest.ConfWithDirs(t, h, e2etest.Keys{"cni.dev/valid-attachments": nil}))
+	_, err = e2etest.Call{Verb: "GC"}.Run(t, h, e2etest.Conf(t, h, e2etest.Keys{"cni.dev/valid-attachments": nil}))
 	e2etest.WantOK(t, "GC", err)
 	e2etest.WantNothingHeld(t, h)
 }

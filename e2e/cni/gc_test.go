@@ -53,7 +53,7 @@ func TestGC(t *testing.T) {
 			if test.valid != e2etest.Absent {
 				conf["cni.dev/valid-attachments"] = named(test.valid, mine["c1"].ID, mine["c2"].ID)
 			}
-			_, err := e2etest.Call{Verb: "GC"}.Run(t, h, e2etest.ConfWithDirs(t, h, conf))
+			_, err := e2etest.Call{Verb: "GC"}.Run(t, h, e2etest.Conf(t, h, conf))
 			if test.code != 0 {
 				e2etest.WantError(t, err, test.code, test.texts...)
 				e2etest.WantState(t, before, e2etest.StateOf(t, h, mine["c1"].Namespace, mine["c2"].Namespace, foreign.Namespace, stranger))
@@ -101,7 +101,7 @@ func attachThroughShell(t *testing.T, h *lab.Host, name string) *lab.Namespace {
 	n, rt := e2etest.NewContainer(t, h, name)
 	// The shell must not exec the plugin, so it runs another command after it.
 	shell := []string{"sh", "-c", `"$@"; exit $?`, "sh"}
-	if _, err := (e2etest.Call{Verb: "ADD", Runtime: rt, Through: shell}).Run(t, h, e2etest.ConfWithDirs(t, h, nil)); err != nil {
+	if _, err := (e2etest.Call{Verb: "ADD", Runtime: rt, Through: shell}).Run(t, h, e2etest.Conf(t, h, nil)); err != nil {
 		t.Fatal(err)
 	}
 	return n
@@ -115,7 +115,7 @@ func TestGCOfTheDead(t *testing.T) {
 		a := e2etest.Attach(t, h, name, e2etest.Conf(t, h, nil))
 		e2etest.Exec(t, h.Namespace, "ip", "netns", "delete", a.ID)
 	}
-	_, err := e2etest.Call{Verb: "GC"}.Run(t, h, e2etest.ConfWithDirs(t, h, e2etest.Keys{"cni.dev/valid-attachments": nil}))
+	_, err := e2etest.Call{Verb: "GC"}.Run(t, h, e2etest.Conf(t, h, e2etest.Keys{"cni.dev/valid-attachments": nil}))
 	e2etest.WantOK(t, "GC", err)
 	e2etest.WantNothingHeld(t, h)
 }
@@ -139,7 +139,7 @@ func TestGCOfFound(t *testing.T) {
 	e2etest.MakeLedger(t, h,
 		found("lives", "192.0.2.10/24", ipam.Netns{Path: lives.Path, Dev: st.Dev, Inode: st.Ino}),
 		found("dead", "192.0.2.11/24", ipam.Netns{Path: "/run/netns/dead", Dev: st.Dev, Inode: 1}))
-	_, err := e2etest.Call{Verb: "GC"}.Run(t, h, e2etest.ConfWithDirs(t, h, e2etest.Keys{"cni.dev/valid-attachments": nil}))
+	_, err := e2etest.Call{Verb: "GC"}.Run(t, h, e2etest.Conf(t, h, e2etest.Keys{"cni.dev/valid-attachments": nil}))
 	e2etest.WantOK(t, "GC", err)
 	if held := e2etest.ReadRecords(t, h).Held(); len(held) != 1 || len(held["lives"]) != 1 {
 		t.Errorf("allocated: %v, want only that of the live container", held)
@@ -156,7 +156,7 @@ func TestGCWithHostLocal(t *testing.T) {
 	e2etest.Exec(t, h.Namespace, "ip", "netns", "delete", leaked.ID)
 	wantFiles(t, h, 2)
 	conf["cni.dev/valid-attachments"] = []types.GCAttachment{{ContainerID: lives.ID, IfName: "eth0"}}
-	_, err := e2etest.Call{Verb: "GC"}.Run(t, h, e2etest.ConfWithDirs(t, h, conf))
+	_, err := e2etest.Call{Verb: "GC"}.Run(t, h, e2etest.Conf(t, h, conf))
 	e2etest.WantOK(t, "GC", err)
 	wantFiles(t, h, 1)
 	e2etest.WantOK(t, "CHECK", lives.CNI.Check(t.Context(), lives.Conf, lives.Runtime))

@@ -21,15 +21,15 @@ func TestInputLedger(t *testing.T) {
 	t.Parallel()
 	for _, test := range []struct {
 		name, script string
-		conf         e2etest.Keys
+		runDir       string
 		code         uint
 		texts        []string
 	}{
 		{name: "read-only", script: readOnly, code: e2etest.CodeLedger, texts: []string{"ledger.db", "read-only"}},
 		// In another mount namespace the plugin cannot see the namespaces of containers.
 		{name: "no ledger, in another mount namespace", script: noLedger, code: e2etest.CodeTryAgain, texts: []string{"ledger.db", "mount namespace"}},
-		{name: "runDir cannot be created", conf: e2etest.Keys{"runDir": "/proc/none"}, code: e2etest.CodeLedger, texts: []string{"/proc/none"}},
-		{name: "runDir is a file", conf: e2etest.Keys{"runDir": "/etc/hostname"}, code: e2etest.CodeLedger, texts: []string{"/etc/hostname"}},
+		{name: "runDir cannot be created", runDir: "/proc/none", code: e2etest.CodeLedger, texts: []string{"/proc/none"}},
+		{name: "runDir is a file", runDir: "/etc/hostname", code: e2etest.CodeLedger, texts: []string{"/etc/hostname"}},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			t.Parallel()
@@ -37,11 +37,11 @@ func TestInputLedger(t *testing.T) {
 			e2etest.Attach(t, h, "c0", e2etest.Conf(t, h, nil))
 			c1, rt := e2etest.NewContainer(t, h, "c1")
 			before := e2etest.RemainsOf(t, h, c1)
-			add := e2etest.Call{Verb: "ADD", Runtime: rt}
+			add := e2etest.Call{Verb: "ADD", Runtime: rt, RunDir: test.runDir}
 			if test.script != "" {
 				add.Through = []string{"unshare", "--mount", "sh", "-c", test.script, h.RunDir}
 			}
-			_, err := add.Run(t, h, e2etest.ConfWithDirs(t, h, test.conf))
+			_, err := add.Run(t, h, e2etest.Conf(t, h, nil))
 			e2etest.WantError(t, err, test.code, test.texts...)
 			e2etest.WantUndone(t, before, e2etest.RemainsOf(t, h, c1))
 		})

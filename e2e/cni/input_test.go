@@ -176,8 +176,7 @@ var inputs = []input{
 	{name: "mtu negative", conf: e2etest.Keys{"mtu": -1}, code: e2etest.CodeConfig, at: "mtu", texts: []string{"-1"}},
 	{name: "mtu too small", conf: e2etest.Keys{"mtu": 67}, code: e2etest.CodeConfig, at: "mtu", texts: []string{"67", "68"}},
 	{name: "mtu too small for IPv6", conf: e2etest.Keys{"mtu": 1279}, code: e2etest.CodeConfig, at: "mtu", texts: []string{"1279", "1280"}},
-	{name: "dataDir is relative", conf: e2etest.Keys{"dataDir": "data"}, code: e2etest.CodeConfig, at: "dataDir", texts: []string{`"data"`, "absolute"}},
-	{name: "runDir is relative", conf: e2etest.Keys{"runDir": "./run"}, code: e2etest.CodeConfig, at: "runDir", texts: []string{`"./run"`, "absolute"}},
+	{name: "ipam.runDir", conf: e2etest.Keys{"ipam": e2etest.OneAddress(`, "runDir": "/run/other"`)}, code: e2etest.CodeUnsupported, at: "ipam.runDir", texts: []string{"unknown key"}},
 	{name: "source mode, no sources", conf: e2etest.Keys{"mode": "source"}},
 	{name: "sources in another mode", conf: e2etest.Keys{"mode": "vepa", "sourceMACs": []string{e2etest.MAC1}}, code: e2etest.CodeConfig, at: "sourceMACs", texts: []string{"source", "vepa"}},
 	{name: "invalid source", conf: e2etest.Keys{"mode": "source", "sourceMACs": []string{e2etest.MAC1, "x"}}, code: e2etest.CodeConfig, at: "sourceMACs[1]", texts: []string{`"x"`}},
@@ -280,7 +279,7 @@ func (test input) run(t *testing.T, h *lab.Host, id, plugin string) {
 	}
 	conf := test.stdin
 	if conf == "" {
-		conf = e2etest.ConfWithDirs(t, h, e2etest.Merged(e2etest.Keys{"type": plugin}, test.conf))
+		conf = e2etest.Conf(t, h, e2etest.Merged(e2etest.Keys{"type": plugin}, test.conf))
 	}
 	rt.Args = test.args
 	if test.rt != nil {
@@ -320,14 +319,14 @@ func TestKernelWithoutIPv6(t *testing.T) {
 	run := func(name string, more e2etest.Keys) error {
 		_, rt := e2etest.NewContainer(t, h, name)
 		c := e2etest.Call{Verb: "ADD", Runtime: rt, Through: []string{"unshare", "--mount", "sh", "-ec", hide, filepath.Join(t.TempDir(), "random")}}
-		_, err := c.Run(t, h, e2etest.ConfWithDirs(t, h, more))
+		_, err := c.Run(t, h, e2etest.Conf(t, h, more))
 		return err
 	}
 	e2etest.WantError(t, run("dual", nil), e2etest.CodeConfig, "ipam: ", "ipv6.disable=1")
 	e2etest.WantNothingHeld(t, h)
 	_, rt := e2etest.NewContainer(t, h, "routed")
 	hideIPv6 := []string{"unshare", "--mount", "sh", "-ec", `mount -t tmpfs none /proc/sys/net/ipv6; exec "$@"`, "sh"}
-	_, err := e2etest.Call{Verb: "ADD", Plugin: "hostgw", Runtime: rt, Through: hideIPv6}.Run(t, h, e2etest.ConfWithDirs(t, h, e2etest.Keys{"type": "hostgw"}))
+	_, err := e2etest.Call{Verb: "ADD", Plugin: "hostgw", Runtime: rt, Through: hideIPv6}.Run(t, h, e2etest.Conf(t, h, e2etest.Keys{"type": "hostgw"}))
 	e2etest.WantError(t, err, e2etest.CodeConfig, "ipam: ", "ipv6.disable=1")
 	e2etest.WantNothingHeld(t, h)
 	e2etest.WantOK(t, "ADD without IPv6 addresses", run("v4", e2etest.Keys{"ipam": json.RawMessage(`{"type": "underlay", "subnet": "192.0.2.0/24"}`)}))
@@ -344,7 +343,7 @@ func TestRootless(t *testing.T) {
 	for _, master := range []string{lab.Parent, ""} {
 		_, rt := e2etest.NewContainer(t, h, "c"+master)
 		c := e2etest.Call{Verb: "ADD", Runtime: rt, Through: []string{"unshare", "--user", "--map-root-user", "--net", "sh", "-c", begin}}
-		_, err := c.Run(t, h, e2etest.ConfWithDirs(t, h, e2etest.Keys{"master": master}))
+		_, err := c.Run(t, h, e2etest.Conf(t, h, e2etest.Keys{"master": master}))
 		e2etest.WantError(t, err, e2etest.CodeParent, "master: ", "rootless", "run the runtime as root")
 	}
 }
@@ -370,7 +369,7 @@ func TestPrivileges(t *testing.T) {
 			t.Parallel()
 			h := e2etest.OneHost(t)
 			_, rt := e2etest.NewContainer(t, h, "c1")
-			_, err := e2etest.Call{Verb: "ADD", Runtime: rt, Through: test.through}.Run(t, h, e2etest.ConfWithDirs(t, h, nil))
+			_, err := e2etest.Call{Verb: "ADD", Runtime: rt, Through: test.through}.Run(t, h, e2etest.Conf(t, h, nil))
 			var failure *types.Error
 			if !errors.As(err, &failure) {
 				t.Fatalf("ADD returned %v", err)

@@ -178,7 +178,7 @@ func TestIPAMForOthers(t *testing.T) {
 			}
 
 			// These plugins do not pass GC on to IPAM, so the test sends it directly.
-			collect := strings.Replace(conf, `"ipam"`, `"dataDir": "`+h.DataDir+`", "runDir": "`+h.RunDir+`", "cni.dev/valid-attachments": [], "ipam"`, 1)
+			collect := strings.Replace(conf, `"ipam"`, `"cni.dev/valid-attachments": [], "ipam"`, 1)
 			_, err := e2etest.Call{Verb: "GC", Plugin: "underlay"}.Run(t, h, collect)
 			e2etest.WantOK(t, "GC", err)
 			if held := e2etest.ReadRecords(t, h).Held()[as[0].ID]; len(held) != 0 {

@@ -82,7 +82,7 @@ func TestIpvlanGC(t *testing.T) {
 		for _, a := range valid {
 			list = append(list, types.GCAttachment{ContainerID: a.ID, IfName: "eth0"})
 		}
-		_, err := e2etest.Call{Verb: "GC", Plugin: "ipvlan"}.Run(t, h, e2etest.ConfWithDirs(t, h, e2etest.Merged(conf, e2etest.Keys{"cni.dev/valid-attachments": list})))
+		_, err := e2etest.Call{Verb: "GC", Plugin: "ipvlan"}.Run(t, h, e2etest.Conf(t, h, e2etest.Merged(conf, e2etest.Keys{"cni.dev/valid-attachments": list})))
 		e2etest.WantOK(t, "GC", err)
 	}
 	gc(stays)

@@ -1,6 +1,7 @@
 package cni_test
 
 import (
+	"os"
 	"testing"
 
 	"github.com/underlay-cni/underlay/e2e/e2etest"
@@ -25,11 +26,12 @@ func TestStatus(t *testing.T) {
 		}
 	}
 	tests := []struct {
-		name  string
-		conf  e2etest.Keys
-		make  func(t *testing.T, h *lab.Host)
-		code  uint // 0 means that STATUS succeeds
-		texts []string
+		name   string
+		conf   e2etest.Keys
+		runDir string
+		make   func(t *testing.T, h *lab.Host)
+		code   uint // 0 means that STATUS succeeds
+		texts  []string
 	}{
 		{name: "before any ADD"},
 		{name: "in use", make: ledgerIs(func(*testing.T, *lab.Host) {})},
@@ -41,7 +43,7 @@ func TestStatus(t *testing.T) {
 			e2etest.Exec(t, h.Namespace, "ip", "link", "set", lab.Parent, "down")
 		}},
 		{name: "ledger damaged", make: ledgerIs(e2etest.DamageLedger)}, // the next ADD creates a new ledger
-		{name: "ledger directory cannot be created", conf: e2etest.Keys{"runDir": "/proc/none"}, code: e2etest.CodeStatus, texts: []string{"/proc/none"}},
+		{name: "ledger directory cannot be created", runDir: "/proc/none", code: e2etest.CodeStatus, texts: []string{"/proc/none"}},
 		{name: "exhausted", conf: e2etest.Keys{"ipam": e2etest.OneAddress("")}, make: exhaust},
 		{name: "exhausted, statusOnExhausted", conf: e2etest.Keys{"ipam": e2etest.OneAddress(`, "statusOnExhausted": true`)}, make: exhaust,
 			code: e2etest.CodeStatus, texts: []string{`"lan"`, "192.0.2.10", "1 usable, 1 are allocated"}},
@@ -57,7 +59,7 @@ func TestStatus(t *testing.T) {
 			if test.make != nil {
 				test.make(t, h)
 			}
-			_, err := e2etest.Call{Verb: "STATUS"}.Run(t, h, e2etest.ConfWithDirs(t, h, test.conf))
+			_, err := e2etest.Call{Verb: "STATUS", RunDir: test.runDir}.Run(t, h, e2etest.Conf(t, h, test.conf))
 			if test.code == 0 {
 				e2etest.WantOK(t, "STATUS", err)
 			} else {
@@ -71,9 +73,24 @@ func TestStatus(t *testing.T) {
 func TestStatusOfIPAM(t *testing.T) {
 	t.Parallel()
 	h := e2etest.OneHost(t)
-	conf := e2etest.ConfWithDirs(t, h, e2etest.Keys{"type": "bridge", "master": nil})
+	conf := e2etest.Conf(t, h, e2etest.Keys{"type": "bridge", "master": nil})
 	_, err := e2etest.Call{Verb: "STATUS", Plugin: "underlay"}.Run(t, h, conf)
 	e2etest.WantOK(t, "STATUS", err)
-	_, err = e2etest.Call{Verb: "STATUS", Plugin: "underlay"}.Run(t, h, e2etest.ConfWithDirs(t, h, e2etest.Keys{"type": "bridge", "runDir": "/proc/none"}))
+	_, err = e2etest.Call{Verb: "STATUS", Plugin: "underlay", RunDir: "/proc/none"}.Run(t, h, conf)
 	e2etest.WantError(t, err, e2etest.CodeStatus, "/proc/none")
+}
+
+// A network cannot choose another ledger: host-local's dataDir, and such keys at the top level, have no effect.
+func TestDirsOfHost(t *testing.T) {
+	t.Parallel()
+	h, other := e2etest.OneHost(t), t.TempDir()
+	a := e2etest.Attach(t, h, "c1", e2etest.Conf(t, h, e2etest.Keys{
+		"runDir": other, "dataDir": other, "ipam": e2etest.OneAddress(`, "dataDir": "` + other + `"`),
+	}))
+	if held := e2etest.ReadRecords(t, h).Held()[a.ID]; len(held) != 1 {
+		t.Errorf("the ledger of the host has %v", held)
+	}
+	if files, err := os.ReadDir(other); len(files) > 0 || err != nil {
+		t.Errorf("in the directory of the configuration: %v, %v", files, err)
+	}
 }

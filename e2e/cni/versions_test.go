@@ -42,7 +42,7 @@ func TestVersions(t *testing.T) {
 				do := func(verb string, more e2etest.Keys) ([]byte, error) {
 					all := e2etest.Keys{"cniVersion": test.version}
 					maps.Copy(all, more)
-					return e2etest.Call{Verb: verb, Plugin: plugin, Runtime: rt}.Run(t, h, e2etest.ConfWithDirs(t, h, all))
+					return e2etest.Call{Verb: verb, Plugin: plugin, Runtime: rt}.Run(t, h, e2etest.Conf(t, h, all))
 				}
 
 				said, err := do("VERSION", nil)
@@ -131,7 +131,7 @@ func TestVersionMissing(t *testing.T) {
 	t.Parallel()
 	h := e2etest.OneHost(t)
 	n, rt := e2etest.NewContainer(t, h, "c1")
-	conf := e2etest.ConfWithDirs(t, h, e2etest.Keys{"cniVersion": ""})
+	conf := e2etest.Conf(t, h, e2etest.Keys{"cniVersion": ""})
 	printed, err := e2etest.Call{Verb: "ADD", Runtime: rt}.Run(t, h, conf)
 	e2etest.WantOK(t, "ADD", err)
 	wantResult(t, printed, "0.1.0")
@@ -148,7 +148,7 @@ func TestVersionUnknown(t *testing.T) {
 	n, rt := e2etest.NewContainer(t, h, "c1")
 	before := e2etest.StateOf(t, h, n)
 	for _, v := range []string{"2.0.0", "1.2.0", "0.5.0"} {
-		_, err := e2etest.Call{Verb: "ADD", Runtime: rt}.Run(t, h, e2etest.ConfWithDirs(t, h, e2etest.Keys{"cniVersion": v}))
+		_, err := e2etest.Call{Verb: "ADD", Runtime: rt}.Run(t, h, e2etest.Conf(t, h, e2etest.Keys{"cniVersion": v}))
 		e2etest.WantError(t, err, e2etest.CodeVersion, v)
 	}
 	e2etest.WantState(t, before, e2etest.StateOf(t, h, n))

@@ -253,7 +253,7 @@ func (c *crash) collect() {
 		if kind == "vxlan" {
 			conf = e2etest.Merged(e2etest.Keys{"master": "", "ipam": nil}, conf)
 		}
-		_, err := e2etest.Call{Verb: "GC", Plugin: kind}.Run(c.T, c.h, e2etest.ConfWithDirs(c.T, c.h, conf))
+		_, err := e2etest.Call{Verb: "GC", Plugin: kind}.Run(c.T, c.h, e2etest.Conf(c.T, c.h, conf))
 		e2etest.WantOK(c.T, "GC", err)
 	}
 	if c.foreign {

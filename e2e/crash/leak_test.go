@@ -30,7 +30,7 @@ func TestLeakReclaimed(t *testing.T) {
 	}
 	t.Cleanup(func() { _ = os.RemoveAll(run) })
 	h.RunDir = run
-	conf := e2etest.ConfWithDirs(t, h, e2etest.Keys{"ipam": json.RawMessage(`{"type": "underlay", "subnet": "192.0.2.0/24", "rangeStart": "192.0.2.10", "rangeEnd": "192.0.2.18"}`)})
+	conf := e2etest.Conf(t, h, e2etest.Keys{"ipam": json.RawMessage(`{"type": "underlay", "subnet": "192.0.2.0/24", "rangeStart": "192.0.2.10", "rangeEnd": "192.0.2.18"}`)})
 	seeing := []string{"unshare", "--pid", "--fork", "--mount-proc", "--"}
 	add := func(rt *libcni.RuntimeConf) error {
 		_, err := e2etest.Call{Verb: "ADD", Runtime: rt, Through: seeing}.Run(t, h, conf)

@@ -35,7 +35,7 @@ func tenantConf(t *testing.T, h *lab.Host, i int, more e2etest.Keys) string {
 	t.Helper()
 	conf := e2etest.Merged(tenants[i].conf, e2etest.IPAMKeys(fmt.Sprintf(`"ranges": [[{"subnet": "10.%d.0.0/24"}], [{"subnet": "fd00:%[1]d::/64"}]]`, i)))
 	conf["name"] = tenants[i].name
-	return e2etest.ConfWithDirs(t, h, e2etest.Merged(conf, more))
+	return e2etest.Conf(t, h, e2etest.Merged(conf, more))
 }
 
 // vlanWorkers is the number of plugins that run concurrently.

@@ -36,7 +36,7 @@ func (d *demo) startAgent(h *lab.Host) error {
 	if h == d.hosts[0] {
 		datastore = map[string]any{"embedded": map[string]any{"dataDir": filepath.Join(folder, "etcd"), "listen": datastoreAt}}
 	}
-	conf, err := json.Marshal(map[string]any{"node": h.Name, "dataDir": h.DataDir, "runDir": h.RunDir, "datastore": datastore,
+	conf, err := json.Marshal(map[string]any{"node": h.Name, "datastore": datastore,
 		"interfaces": map[string]any{"lan": map[string]any{"name": lab.Parent}}})
 	if err != nil {
 		return err
@@ -51,7 +51,7 @@ func (d *demo) startAgent(h *lab.Host) error {
 	defer log.Close()
 	// All hosts of a lab share the machine's hostname, which commands print.
 	cmd := exec.Command("unshare", "--uts", "sh", "-ec", `hostname "$0"; exec "$@"`, h.Name, filepath.Join(d.bin, "underlayd"), "--config", configOf(h))
-	cmd.Stderr = log
+	cmd.Env, cmd.Stderr = append(os.Environ(), h.DirEnv()...), log
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true} // KEEP=1 leaves it running
 	if err := h.Do(cmd.Start); err != nil {
 		return err

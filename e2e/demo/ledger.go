@@ -13,7 +13,7 @@ import (
 
 // underlayctl returns the underlayctl command line for a host.
 func (d *demo) underlayctl(h *lab.Host, args ...string) []string {
-	return append([]string{filepath.Join(d.bin, "underlayctl")}, append(args, "--config", configOf(h), "--run-dir", h.RunDir)...)
+	return append([]string{filepath.Join(d.bin, "underlayctl")}, append(args, "--config", configOf(h))...)
 }
 
 // printLedgers shows the addresses in each host's ledger.
@@ -83,7 +83,7 @@ func (d *demo) printHints() {
 	fmt.Fprintf(d.out, "  ip netns exec %s ping %s\n", c.ID, other.addrs[0])
 	fmt.Fprintf(d.out, "  ip -n %s -details addr show eth0\n", c.ID)
 	fmt.Fprintf(d.out, "  ip netns exec %s ip neigh\n", c.host.ID)
-	fmt.Fprintf(d.out, "  ip netns exec %s %s\n", c.host.ID, strings.Join(d.underlayctl(c.host, "attachment", "list"), " "))
+	fmt.Fprintf(d.out, "  %s ip netns exec %s %s\n", strings.Join(c.host.DirEnv(), " "), c.host.ID, strings.Join(d.underlayctl(c.host, "attachment", "list"), " "))
 	d.title("Remove them:")
 	fmt.Fprintln(d.out, "  make demo-clean")
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/containernetworking/cni/pkg/types"
 
 	"github.com/underlay-cni/underlay/e2e/lab"
+	"github.com/underlay-cni/underlay/ipam"
 )
 
 // Error codes of the CNI specification and of this project, as the reference pages of the plugins list them.
@@ -44,10 +45,12 @@ type Call struct {
 	Runtime *libcni.RuntimeConf
 	// Through is the command line of a program that runs the plugin as its child.
 	Through []string
+	// RunDir replaces the run directory of the host.
+	RunDir string
 }
 
 // Command returns the plugin's process, ready to start on the host.
-func (c Call) Command(t *testing.T, conf string) *exec.Cmd {
+func (c Call) Command(t *testing.T, h *lab.Host, conf string) *exec.Cmd {
 	t.Helper()
 	if c.Plugin == "" {
 		c.Plugin = "macvlan"
@@ -56,6 +59,10 @@ func (c Call) Command(t *testing.T, conf string) *exec.Cmd {
 	cmd := exec.CommandContext(t.Context(), argv[0], argv[1:]...)
 	cmd.Stdin = strings.NewReader(conf)
 	cmd.Env = append(os.Environ(), "CNI_COMMAND="+c.Verb, "CNI_PATH="+Ours+":"+Reference)
+	cmd.Env = append(cmd.Env, h.DirEnv()...)
+	if c.RunDir != "" {
+		cmd.Env = append(cmd.Env, ipam.RunDirEnv+"="+c.RunDir)
+	}
 	if c.Runtime != nil {
 		var args []string
 		for _, a := range c.Runtime.Args {
@@ -70,7 +77,7 @@ func (c Call) Command(t *testing.T, conf string) *exec.Cmd {
 // Run returns what the plugin prints, or the CNI error that it prints.
 func (c Call) Run(t *testing.T, h *lab.Host, conf string) (stdout []byte, err error) {
 	t.Helper()
-	cmd := c.Command(t, conf)
+	cmd := c.Command(t, h, conf)
 	var out, complaint bytes.Buffer
 	cmd.Stdout, cmd.Stderr = &out, &complaint
 	failed := h.Do(cmd.Run)

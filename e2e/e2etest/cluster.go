@@ -47,7 +47,7 @@ func NewCluster(t *testing.T, hosts int, prepare ...func(*Node)) *Cluster {
 		if err := os.WriteFile(m.ConfFile, []byte("{}"), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		m.Configure(Keys{"node": h.Name, "dataDir": h.DataDir, "runDir": h.RunDir, "datastore": store, "interfaces": Keys{"lan": Keys{"name": lab.Parent}}})
+		m.Configure(Keys{"node": h.Name, "datastore": store, "interfaces": Keys{"lan": Keys{"name": lab.Parent}}})
 		c.Nodes = append(c.Nodes, m)
 		t.Cleanup(func() {
 			m.StopAgent(syscall.SIGKILL)

@@ -32,14 +32,6 @@ func Conf(t *testing.T, h *lab.Host, more Keys) string {
 	return string(text)
 }
 
-// ConfWithDirs is Conf for a call, with the host's directories, which lab.CNI adds otherwise.
-func ConfWithDirs(t *testing.T, h *lab.Host, more Keys) string {
-	t.Helper()
-	all := Keys{"dataDir": h.DataDir, "runDir": h.RunDir}
-	maps.Copy(all, more)
-	return Conf(t, h, all)
-}
-
 // Merged returns the keys of both. Those of b replace those of a, which must not be nil.
 func Merged(a, b Keys) Keys {
 	all := maps.Clone(a)

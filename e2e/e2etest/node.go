@@ -11,6 +11,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"syscall"
@@ -70,7 +71,8 @@ func (m *Node) StartAgent(bin string, env ...string) {
 	m.Cmd = exec.Command("sh", "-c", `hostname "$0" && exec "$@"`, m.Name, filepath.Join(bin, "underlayd"), "--config", m.ConfFile)
 	m.Cmd.SysProcAttr = &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWUTS}
 	// Proxies of the environment are not for the datastore. There is none at this address.
-	m.Cmd.Env = append(append(os.Environ(), "HTTPS_PROXY=http://192.0.2.99:3128", "HTTP_PROXY=http://192.0.2.99:3128"), env...)
+	m.Cmd.Env = slices.Concat(os.Environ(), m.DirEnv(),
+		[]string{"HTTPS_PROXY=http://192.0.2.99:3128", "HTTP_PROXY=http://192.0.2.99:3128"}, env)
 	m.Cmd.Stderr = m.Log
 	if err := m.Do(m.Cmd.Start); err != nil {
 		m.T.Fatal(err)
@@ -117,7 +119,7 @@ func (m *Node) Cut(off bool) {
 
 // TryCtl runs underlayctl on the host, with the configuration of its agent.
 func (m *Node) TryCtl(args ...string) (string, error) {
-	return m.Exec(m.T.Context(), append([]string{filepath.Join(Ours, "underlayctl"), "--config", m.ConfFile, "--run-dir", m.RunDir, "--data-dir", m.DataDir}, args...)...)
+	return m.Exec(m.T.Context(), append([]string{filepath.Join(Ours, "underlayctl"), "--config", m.ConfFile}, args...)...)
 }
 
 // Ctl is TryCtl for commands that must succeed.

@@ -51,17 +51,12 @@ func ReadSample(t *testing.T, path string) string {
 // JSONBlock matches a JSON code block in Markdown. The group is its content.
 var JSONBlock = regexp.MustCompile("(?s)```json\n(.*?)```")
 
-// WithoutDirs returns a configuration without the directories that the documents name, because
-// a lab host has its own, and adds more keys.
-func WithoutDirs(t *testing.T, conf string, more Keys) string {
+// WithKeys returns a configuration with more keys.
+func WithKeys(t *testing.T, conf string, more Keys) string {
 	t.Helper()
 	var decoded Keys
 	if err := json.Unmarshal([]byte(conf), &decoded); err != nil {
 		t.Fatal(err)
-	}
-	plugins, _ := decoded["plugins"].([]any)
-	for _, p := range append(plugins, map[string]any(decoded)) {
-		maps.DeleteFunc(p.(map[string]any), func(key string, _ any) bool { return key == "dataDir" || key == "runDir" })
 	}
 	maps.Copy(decoded, more)
 	text, err := json.Marshal(decoded)

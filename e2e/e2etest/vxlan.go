@@ -51,7 +51,7 @@ func AddUplink(t *testing.T, h *lab.Host, network string, vni, mtu int) {
 // WriteNetworks writes the state of networks for the plugins on a host, as the agent does.
 func WriteNetworks(t *testing.T, h *lab.Host, networks map[string]client.NetworkState) {
 	t.Helper()
-	if err := client.New(h.RunDir, "").SetNetworks(networks); err != nil {
+	if err := client.New(h.RunDir, h.DataDir).SetNetworks(networks); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -100,10 +100,9 @@ func (m *Node) MoveToSwitch(far bool) {
 // Overlaid attaches a container to the routed network of the type vxlan.
 func (m *Node) Overlaid(name string, more Keys) *Attachment {
 	m.T.Helper()
-	place := Keys{"dataDir": m.DataDir, "runDir": m.RunDir}
 	conf, err := json.Marshal(Keys{"cniVersion": "1.1.0", "name": "pods", "plugins": []Keys{
-		Merged(Merged(Keys{"type": "hostgw", "master": lab.Parent, "ipam": json.RawMessage(`{"type": "underlay", "pool": "pods"}`)}, place), more),
-		Merged(Keys{"type": "vxlan", "mode": "routed"}, place),
+		Merged(Keys{"type": "hostgw", "master": lab.Parent, "ipam": json.RawMessage(`{"type": "underlay", "pool": "pods"}`)}, more),
+		{"type": "vxlan", "mode": "routed"},
 	}})
 	if err != nil {
 		m.T.Fatal(err)

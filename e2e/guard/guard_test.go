@@ -600,7 +600,7 @@ func TestGuardPins(t *testing.T) {
 	}
 	underlayctl := func(args ...string) string { // in a container, as the agent of Kubernetes
 		return e2etest.Exec(t, b.H1.Namespace, append([]string{"unshare", "--mount", "sh", "-c", `umount --lazy /sys/fs/bpf && exec "$0" "$@"`,
-			filepath.Join(e2etest.Ours, "underlayctl"), "--run-dir", b.H1.RunDir}, args...)...)
+			filepath.Join(e2etest.Ours, "underlayctl")}, args...)...)
 	}
 	for _, fenced := range []bool{false, true} {
 		if fenced {
@@ -630,7 +630,7 @@ func TestGuardOtherVersion(t *testing.T) {
 	}
 	own, other := pins(), filepath.Join(pinsOf(t, b.H1), "version-other")
 	e2etest.WantOK(t, "rename", os.Rename(own, other))
-	_, err := b.H1.Exec(t.Context(), filepath.Join(e2etest.Ours, "underlayctl"), "--run-dir", b.H1.RunDir, "guard", "show", one.Runtime.ContainerID)
+	_, err := b.H1.Exec(t.Context(), filepath.Join(e2etest.Ours, "underlayctl"), "guard", "show", one.Runtime.ContainerID)
 	e2etest.WantErrorText(t, "guard show", err, "the eBPF programs are of another version")
 	if got := pins(); got != other {
 		t.Errorf("after guard show, the pins are %s", got)
@@ -680,7 +680,7 @@ func TestBandwidth(t *testing.T) {
 			})
 		}
 		if tt.conf == guarded {
-			out := e2etest.Exec(t, b.H1.Namespace, filepath.Join(e2etest.Ours, "underlayctl"), "--run-dir", b.H1.RunDir, "--output", "json", "guard", "show", a.Runtime.ContainerID)
+			out := e2etest.Exec(t, b.H1.Namespace, filepath.Join(e2etest.Ours, "underlayctl"), "--output", "json", "guard", "show", a.Runtime.ContainerID)
 			if strings.Contains(out, `"rate"`) {
 				t.Errorf("%s: guard drops packets: %s", tt.name, out)
 			}

@@ -598,7 +598,7 @@ func TestGuardWithoutBTF(t *testing.T) {
 	c, rt := e2etest.NewContainer(t, h, "one")
 	add := e2etest.Call{Verb: "ADD", Runtime: rt, Through: []string{"unshare", "--mount", "sh", "-c", `mount -t tmpfs none /sys/kernel/btf && exec "$0"`}}
 
-	out, err := add.Run(t, h, e2etest.ConfWithDirs(t, h, e2etest.Keys{"guard": true}))
+	out, err := add.Run(t, h, e2etest.Conf(t, h, e2etest.Keys{"guard": true}))
 	e2etest.WantError(t, err, e2etest.CodeIO, "CONFIG_DEBUG_INFO_BTF", "remove guard")
 	if len(out) > 600 || bytes.Contains(out, []byte("CAP_")) {
 		t.Errorf("the error has the log of the verifier, or blames a capability: %s", out)
@@ -609,6 +609,6 @@ func TestGuardWithoutBTF(t *testing.T) {
 		t.Errorf("the host has the links %+v (%v), want lo and %s", links, err, lab.Parent)
 	}
 
-	_, err = add.Run(t, h, e2etest.ConfWithDirs(t, h, nil))
+	_, err = add.Run(t, h, e2etest.Conf(t, h, nil))
 	e2etest.WantOK(t, "ADD without guard", err)
 }

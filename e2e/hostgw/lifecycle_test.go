@@ -28,7 +28,7 @@ func TestHostgwGC(t *testing.T) {
 			t.Parallel()
 			h, before := podHost(t)
 			gc := func(valid string) error {
-				conf := e2etest.Keys{"dataDir": h.DataDir, "runDir": h.RunDir}
+				conf := e2etest.Keys{}
 				if valid != e2etest.Absent {
 					conf["cni.dev/valid-attachments"] = json.RawMessage(valid)
 				}
@@ -102,20 +102,21 @@ func TestHostgwStatus(t *testing.T) {
 	t.Parallel()
 	h := e2etest.NewLAN(t).H1
 	for _, test := range []struct {
-		name  string
-		more  e2etest.Keys
-		code  uint
-		texts []string
+		name   string
+		more   e2etest.Keys
+		runDir string
+		code   uint
+		texts  []string
 	}{
 		{name: "ready"},
 		{name: "ready, bridge does not exist yet", more: e2etest.Keys{"bridge": "ul0", "ipMasq": true}},
 		{name: "master is missing", more: e2etest.Keys{"master": "nosuch0"}, code: e2etest.CodeStatus, texts: []string{"master", "nosuch0"}},
-		{name: "ledger directory cannot be created", more: e2etest.Keys{"runDir": "/proc/none"}, code: e2etest.CodeStatus, texts: []string{"/proc/none"}},
+		{name: "ledger directory cannot be created", runDir: "/proc/none", code: e2etest.CodeStatus, texts: []string{"/proc/none"}},
 		{name: "invalid", more: e2etest.Keys{"bridge": "eth1"}, code: e2etest.CodeConfig, texts: []string{"bridge"}},
 		{name: "chained, ready", more: e2etest.Keys{"ipam": e2etest.Keys{}, "network": "pods"}},
-		{name: "chained, ledger directory cannot be created", more: e2etest.Keys{"ipam": e2etest.Keys{}, "network": "pods", "runDir": "/proc/none"}, code: e2etest.CodeStatus, texts: []string{"/proc/none"}},
+		{name: "chained, ledger directory cannot be created", more: e2etest.Keys{"ipam": e2etest.Keys{}, "network": "pods"}, runDir: "/proc/none", code: e2etest.CodeStatus, texts: []string{"/proc/none"}},
 	} {
-		err := h.CNI(e2etest.Ours).Status(t.Context(), e2etest.HostgwConf(t, h, test.more))
+		_, err := e2etest.Call{Plugin: "hostgw", Verb: "STATUS", RunDir: test.runDir}.Run(t, h, e2etest.HostgwConf(t, h, test.more))
 		if test.code == 0 {
 			e2etest.WantOK(t, "STATUS, "+test.name, err)
 		} else {
@@ -247,7 +248,7 @@ func TestHostgwChained(t *testing.T) {
 	run := func(verb string, more e2etest.Keys) error {
 		t.Helper()
 		_, err := e2etest.Call{Plugin: "hostgw", Verb: verb, Runtime: rt}.Run(t, h, e2etest.HostgwConf(t, h, e2etest.Merged(e2etest.Keys{
-			"dataDir": h.DataDir, "runDir": h.RunDir, "ipam": e2etest.Keys{}, "network": "w", "cni.dev/valid-attachments": []string{},
+			"ipam": e2etest.Keys{}, "network": "w", "cni.dev/valid-attachments": []string{},
 			"prevResult": json.RawMessage(`{"cniVersion": "1.1.0", "interfaces": [{"name": "eth0", "sandbox": "` + rt.NetNS + `"}],
 				"ips": [{"address": "10.5.1.2/24", "interface": 0}]}`),
 		}, more)))

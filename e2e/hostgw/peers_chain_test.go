@@ -34,7 +34,7 @@ func behindBridge(m *e2etest.Node, name string, hostgw e2etest.Keys) *e2etest.At
 
 // meshKeys returns hostgw's part of the chain.
 func meshKeys(m *e2etest.Node, more e2etest.Keys) e2etest.Keys {
-	return e2etest.Merged(e2etest.Keys{"type": "hostgw", "network": "pods", "master": lab.Parent, "dataDir": m.DataDir, "runDir": m.RunDir}, more)
+	return e2etest.Merged(e2etest.Keys{"type": "hostgw", "network": "pods", "master": lab.Parent}, more)
 }
 
 // recordedPlugins returns the network of each container that the ledger records as the chain's

@@ -19,7 +19,7 @@ func TestPeersBehindIpvlan(t *testing.T) {
 	c := e2etest.NewHostgwCluster(t, 2)
 	h1, h2 := c.Nodes[0], c.Nodes[1]
 	for _, mode := range []string{"l3", "l3s"} {
-		conf := e2etest.WithoutDirs(t, strings.Replace(sample, `"l3"`, `"`+mode+`"`, 1), e2etest.Keys{"cniVersion": "1.1.0"})
+		conf := e2etest.WithKeys(t, strings.Replace(sample, `"l3"`, `"`+mode+`"`, 1), e2etest.Keys{"cniVersion": "1.1.0"})
 		a, b, d := e2etest.Attach(t, h1.Host, mode+"a", conf), e2etest.Attach(t, h1.Host, mode+"b", conf), e2etest.Attach(t, h2.Host, mode+"d", conf)
 		h1.WaitRoutesTo("192.0.2.2", "2001:db8::2")
 		h2.WaitRoutesTo("192.0.2.1", "2001:db8::1")

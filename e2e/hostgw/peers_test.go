@@ -60,7 +60,7 @@ func TestPeersSecond(t *testing.T) {
 	h2.WaitRoutesTo("192.0.2.1", "2001:db8::1")
 	for _, more := range []e2etest.Keys{nil, {"bridge": "ul0"}} {
 		host := map[bool]*e2etest.Node{true: h1, false: h2}[more == nil]
-		first := e2etest.Attach(t, host.Host, "two", e2etest.Conf(t, host.Host, e2etest.Keys{"dataDir": host.DataDir, "runDir": host.RunDir, "ipam": e2etest.Keys{"type": "underlay",
+		first := e2etest.Attach(t, host.Host, "two", e2etest.Conf(t, host.Host, e2etest.Keys{"ipam": e2etest.Keys{"type": "underlay",
 			"ranges": [][]e2etest.Keys{{{"subnet": "198.51.100.0/24"}}, {{"subnet": "2001:db8:1::/64"}}}, "routes": []e2etest.Keys{{"dst": "0.0.0.0/0"}, {"dst": "::/0"}}}}))
 		rt := *first.Runtime
 		rt.IfName = "net1"

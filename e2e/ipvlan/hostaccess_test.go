@@ -104,7 +104,7 @@ func TestIpvlanHostAccessMends(t *testing.T) {
 
 			gc := func(valid ...types.GCAttachment) {
 				t.Helper()
-				more := e2etest.Keys{"hostAccess": true, "dataDir": b.H1.DataDir, "runDir": b.H1.RunDir, "cni.dev/valid-attachments": append([]types.GCAttachment{}, valid...)}
+				more := e2etest.Keys{"hostAccess": true, "cni.dev/valid-attachments": append([]types.GCAttachment{}, valid...)}
 				_, err := e2etest.Call{Verb: "GC", Plugin: "ipvlan"}.Run(t, b.H1, e2etest.IpvlanConf(t, b.H1, mode, "bridge", more))
 				e2etest.WantOK(t, "GC", err)
 			}

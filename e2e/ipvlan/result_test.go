@@ -160,7 +160,7 @@ func TestIpvlanChained(t *testing.T) {
 		t.Run(test.name, func(t *testing.T) {
 			t.Parallel()
 			b := e2etest.NewLAN(t)
-			conf := e2etest.ConfWithDirs(t, b.H1, e2etest.Merged(e2etest.Keys{"type": "ipvlan", "master": nil, "ipam": nil}, test.conf))
+			conf := e2etest.Conf(t, b.H1, e2etest.Merged(e2etest.Keys{"type": "ipvlan", "master": nil, "ipam": nil}, test.conf))
 			c1, rt := e2etest.NewContainer(t, b.H1, "c1")
 			out, err := e2etest.Call{Verb: "ADD", Plugin: "ipvlan", Runtime: rt}.Run(t, b.H1, conf)
 			if err != nil {

@@ -121,8 +121,7 @@ func (c *Cluster) node(i int, endpoints []string) (*Node, error) {
 	n.Ahead(0)
 	n.Boot(1)
 	n.Env = []string{"UNDERLAY_CLOCK=" + n.clock, "UNDERLAY_BOOT=" + n.boot}
-	conf := map[string]any{"node": n.Name, "dataDir": n.DataDir, "runDir": n.RunDir,
-		"datastore": map[string]any{"etcd": map[string]any{"endpoints": endpoints}}}
+	conf := map[string]any{"node": n.Name, "datastore": map[string]any{"etcd": map[string]any{"endpoints": endpoints}}}
 	maps.Copy(conf, c.Agent)
 	text, err := json.Marshal(conf)
 	if err != nil {
@@ -172,7 +171,7 @@ func (n *Node) Boot(number int) { n.set(n.boot, fmt.Sprintf("boot-%d-of-%s", num
 
 // Ctl runs underlayctl on the node.
 func (n *Node) Ctl(args ...string) (string, error) {
-	argv := append(append([]string{"env"}, n.Env...), filepath.Join(n.bin, "underlayctl"), "--config", n.conf, "--run-dir", n.RunDir, "--data-dir", n.DataDir)
+	argv := append(append([]string{"env"}, n.Env...), filepath.Join(n.bin, "underlayctl"), "--config", n.conf)
 	return n.Exec(context.Background(), append(argv, args...)...)
 }
 

@@ -16,9 +16,9 @@ import (
 // CNI runs plugins through libcni, as a container runtime on the host does: the plugin
 // processes start in the host's namespace. Its methods can be called concurrently.
 //
-// Each method takes the JSON configuration of one plugin or a list. Plugins without
-// dataDir or runDir in their configuration get the host's directories, because all hosts
-// of a lab share the machine's file system.
+// Each method takes the JSON configuration of one plugin or a list. Plugins get the
+// host's directories, because all hosts of a lab share the machine's file system: ours by
+// Host.DirEnv, and host-local by its key dataDir, unless that is set.
 type CNI struct {
 	// Env is added to the plugins' environment, as "KEY=value".
 	Env []string
@@ -91,12 +91,16 @@ func (c *CNI) do(conf string, f func(*libcni.CNIConfig, *libcni.NetworkConfigLis
 	if c.Stderr != nil {
 		stderr = c.Stderr
 	}
-	exec := &execWithEnv{&invoke.DefaultExec{RawExec: &invoke.RawExec{Stderr: stderr}}, c.Env}
+	exec := PluginExec(stderr, append(c.host.DirEnv(), c.Env...))
 	cni := libcni.NewCNIConfigWithCacheDir(c.bin, c.host.cache, exec)
 	return c.host.Do(func() error { return f(cni, list) })
 }
 
-// execWithEnv executes plugins as libcni does, with additional environment variables.
+// PluginExec executes plugins as libcni does, with additional environment variables ("KEY=value").
+func PluginExec(stderr io.Writer, env []string) invoke.Exec {
+	return &execWithEnv{&invoke.DefaultExec{RawExec: &invoke.RawExec{Stderr: stderr}}, env}
+}
+
 type execWithEnv struct {
 	*invoke.DefaultExec
 	env []string
@@ -106,7 +110,7 @@ func (e *execWithEnv) ExecPlugin(ctx context.Context, path string, stdin []byte,
 	return e.DefaultExec.ExecPlugin(ctx, path, stdin, append(env, e.env...))
 }
 
-// load parses a configuration and sets the host's directories for each plugin.
+// load parses a configuration and sets the host's directory for host-local.
 func (h *Host) load(conf string) (*libcni.NetworkConfigList, error) {
 	var wire map[string]any
 	if err := json.Unmarshal([]byte(conf), &wire); err != nil {
@@ -125,10 +129,8 @@ func (h *Host) load(conf string) (*libcni.NetworkConfigList, error) {
 		if !ok {
 			return nil, fmt.Errorf("network configuration: plugin %v is no object", p)
 		}
-		setDefault(plugin, "dataDir", h.DataDir)
-		setDefault(plugin, "runDir", h.RunDir)
-		if ipam, ok := plugin["ipam"].(map[string]any); ok && ipam["type"] == "host-local" {
-			setDefault(ipam, "dataDir", h.DataDir)
+		if ipam, ok := plugin["ipam"].(map[string]any); ok && ipam["type"] == "host-local" && ipam["dataDir"] == nil {
+			ipam["dataDir"] = h.DataDir
 		}
 	}
 	full, err := json.Marshal(wire)
@@ -136,10 +138,4 @@ func (h *Host) load(conf string) (*libcni.NetworkConfigList, error) {
 		return nil, fmt.Errorf("network configuration: %w", err)
 	}
 	return libcni.NetworkConfFromBytes(full)
-}
-
-func setDefault(object map[string]any, key, value string) {
-	if _, ok := object[key]; !ok {
-		object[key] = value
-	}
 }

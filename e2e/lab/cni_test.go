@@ -88,8 +88,6 @@ func TestCNI(t *testing.T) {
 	want := map[string]any{
 		"cniVersion": "1.1.0", "name": "n", "type": "recorder",
 		"capabilities":  map[string]any{"ips": true},
-		"dataDir":       h.DataDir,
-		"runDir":        h.RunDir,
 		"ipam":          map[string]any{"type": "host-local", "dataDir": h.DataDir},
 		"runtimeConfig": map[string]any{"ips": []any{"192.0.2.7/24"}},
 	}
@@ -113,17 +111,17 @@ func TestLoad(t *testing.T) {
 		{
 			name: "single plugin",
 			conf: `{"cniVersion":"1.0.0","name":"n","type":"macvlan"}`,
-			want: `{"cniVersion":"1.0.0","dataDir":"/d","name":"n","runDir":"/r","type":"macvlan"}`,
+			want: `{"cniVersion":"1.0.0","name":"n","type":"macvlan"}`,
 		},
 		{
 			name: "no version",
-			conf: `{"name":"n","type":"macvlan","runDir":"/r"}`,
-			want: `{"dataDir":"/d","name":"n","runDir":"/r","type":"macvlan"}`,
+			conf: `{"name":"n","type":"macvlan","ipam":{"type":"host-local"}}`,
+			want: `{"ipam":{"dataDir":"/d","type":"host-local"},"name":"n","type":"macvlan"}`,
 		},
 		{
 			name: "its own directories",
-			conf: `{"name":"n","plugins":[{"type":"macvlan","dataDir":"/x","runDir":"/y","ipam":{"type":"host-local","dataDir":"/z"}}]}`,
-			want: `{"dataDir":"/x","ipam":{"dataDir":"/z","type":"host-local"},"runDir":"/y","type":"macvlan"}`,
+			conf: `{"name":"n","plugins":[{"type":"macvlan","ipam":{"type":"host-local","dataDir":"/z"}}]}`,
+			want: `{"ipam":{"dataDir":"/z","type":"host-local"},"type":"macvlan"}`,
 		},
 		{name: "no JSON", conf: `{`, want: "network configuration: unexpected end", fails: true},
 		{name: "no object", conf: `{"name":"n","plugins":[7]}`, want: "plugin 7 is no object", fails: true},

@@ -4,6 +4,8 @@ import (
 	"context"
 	"net/netip"
 	"os"
+
+	"github.com/underlay-cni/underlay/ipam"
 )
 
 // Host is a namespace with eth1 on the lab's switch.
@@ -11,7 +13,7 @@ type Host struct {
 	*Namespace
 	// Name is the host's name within the lab, and the name of its switch port.
 	Name string
-	// DataDir and RunDir are the host's directories for the plugins' dataDir and runDir.
+	// DataDir and RunDir are the host's directories in the place of the default ones; see DirEnv.
 	// The plugins create them, and they are removed with the lab.
 	DataDir, RunDir string
 
@@ -22,6 +24,12 @@ type Host struct {
 
 // Lab returns the host's lab.
 func (h *Host) Lab() *Lab { return h.lab }
+
+// DirEnv returns the environment variables that make a program use the host's directories.
+// Exec, CNI and Process add them; a program that is started through Do needs them, too.
+func (h *Host) DirEnv() []string {
+	return []string{ipam.RunDirEnv + "=" + h.RunDir, ipam.DataDirEnv + "=" + h.DataDir}
+}
 
 // Plug creates eth1 on the lab's first switch, with the addresses that AddHost got.
 func (h *Host) Plug(ctx context.Context) error {

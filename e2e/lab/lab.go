@@ -140,5 +140,6 @@ func (l *Lab) AddHost(ctx context.Context, name string, addrs ...netip.Prefix) (
 	if h.Namespace, err = addNamespace(ctx, l.Name+"-"+name); err != nil {
 		return nil, err
 	}
+	h.Namespace.host = h
 	return h, h.Plug(ctx)
 }

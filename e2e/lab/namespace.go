@@ -27,13 +27,15 @@ const netnsDir = "/run/netns"
 type Namespace struct {
 	ID   string // name for `ip netns`
 	Path string // path of the bind mount
+
+	host *Host // nil unless this is the namespace of a host
 }
 
 // addNamespace creates a namespace with only lo, which is up. It leaves the mount to `ip
 // netns`, which first makes /run/netns a shared mount. Namespaces mounted without that
 // could not be deleted later.
 func addNamespace(ctx context.Context, id string) (*Namespace, error) {
-	if _, err := run(ctx, "", "ip", "netns", "add", id); err != nil {
+	if _, err := run(ctx, nil, "", "ip", "netns", "add", id); err != nil {
 		return nil, err
 	}
 	n := &Namespace{ID: id, Path: filepath.Join(netnsDir, id)}
@@ -93,10 +95,14 @@ func (n *Namespace) Do(f func() error) error {
 }
 
 // Exec runs a program in the namespace and returns its standard output. The error of a
-// failed program contains its standard error.
+// failed program contains its standard error. On a host, the program gets Host.DirEnv.
 func (n *Namespace) Exec(ctx context.Context, argv ...string) (stdout string, err error) {
+	var env []string
+	if n.host != nil {
+		env = n.host.DirEnv()
+	}
 	err = n.Do(func() error {
-		stdout, err = run(ctx, "", argv...)
+		stdout, err = run(ctx, env, "", argv...)
 		return err
 	})
 	return stdout, err
@@ -104,7 +110,7 @@ func (n *Namespace) Exec(ctx context.Context, argv ...string) (stdout string, er
 
 // IP runs commands of iproute2's batch mode in the namespace, up to the first that fails.
 func (n *Namespace) IP(ctx context.Context, lines ...string) error {
-	_, err := run(ctx, strings.Join(lines, "\n"), "ip", "-n", n.ID, "-batch", "-")
+	_, err := run(ctx, nil, strings.Join(lines, "\n"), "ip", "-n", n.ID, "-batch", "-")
 	return err
 }
 
@@ -172,9 +178,9 @@ func (n *Namespace) Link(name string) (l Link, ok bool, err error) {
 }
 
 // run runs a program in the calling thread's namespace.
-func run(ctx context.Context, stdin string, argv ...string) (string, error) {
+func run(ctx context.Context, env []string, stdin string, argv ...string) (string, error) {
 	cmd := exec.CommandContext(ctx, argv[0], argv[1:]...)
-	cmd.Stdin = strings.NewReader(stdin)
+	cmd.Env, cmd.Stdin = append(os.Environ(), env...), strings.NewReader(stdin)
 	var stdout, stderr bytes.Buffer
 	cmd.Stdout, cmd.Stderr = &stdout, &stderr
 	cmd.WaitDelay = 10 * time.Second // for child processes of a killed program

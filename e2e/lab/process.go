@@ -3,6 +3,7 @@ package lab
 import (
 	"os"
 	"os/exec"
+	"slices"
 	"sync"
 	"syscall"
 	"testing"
@@ -39,7 +40,7 @@ func (p *Process) Start(env ...string) {
 		return
 	}
 	cmd, over := exec.Command(p.argv[0], p.argv[1:]...), make(chan struct{})
-	cmd.Env = append(append(os.Environ(), p.Env...), env...)
+	cmd.Env = slices.Concat(os.Environ(), p.DirEnv(), p.Env, env)
 	cmd.Stdout, cmd.Stderr, cmd.SysProcAttr = p.log, p.log, p.attr
 	if err := p.Do(cmd.Start); err != nil {
 		p.t.Errorf("start %s: %v", p.Name, err)

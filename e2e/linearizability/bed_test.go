@@ -37,7 +37,6 @@ func newBed(t *testing.T) *lab.Cluster {
 }
 
 // conf returns the configuration of a network with addresses of a pool.
-func conf(n *lab.Node, pool string) string {
-	return fmt.Sprintf(`{"cniVersion": "1.1.0", "name": "lan", "type": "macvlan", "dataDir": %q, "runDir": %q, "ipam": {"type": "underlay", "pool": %q}}`,
-		n.DataDir, n.RunDir, pool)
+func conf(pool string) string {
+	return fmt.Sprintf(`{"cniVersion": "1.1.0", "name": "lan", "type": "macvlan", "ipam": {"type": "underlay", "pool": %q}}`, pool)
 }

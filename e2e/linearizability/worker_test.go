@@ -169,9 +169,9 @@ func (a *attachment) call(verb string) call {
 // plugin runs the IPAM plugin as a main plugin does.
 func (a *attachment) plugin(ctx context.Context, verb string, env []string) (out []byte, err error) {
 	cmd := exec.CommandContext(ctx, filepath.Join(bin, "underlay"))
-	cmd.Stdin = strings.NewReader(conf(a.node, a.pool))
+	cmd.Stdin = strings.NewReader(conf(a.pool))
 	cmd.Env = append(os.Environ(), "CNI_COMMAND="+verb, "CNI_CONTAINERID="+a.id, "CNI_NETNS="+a.netns, "CNI_IFNAME=eth0", "CNI_PATH="+bin)
-	cmd.Env = append(cmd.Env, env...)
+	cmd.Env = slices.Concat(cmd.Env, a.node.DirEnv(), env)
 	if a.owner != "" {
 		cmd.Env = append(cmd.Env, "CNI_ARGS=IgnoreUnknown=1;K8S_POD_NAMESPACE=db;K8S_POD_NAME="+a.owner)
 	}

@@ -297,7 +297,7 @@ func TestHostAccessGC(t *testing.T) {
 			}
 			e2etest.MustLink(t, b.H1.Namespace, e2etest.HostShim)
 
-			conf := e2etest.ConfWithDirs(t, b.H1, e2etest.Keys{"hostAccess": true, "cni.dev/valid-attachments": valid})
+			conf := e2etest.Conf(t, b.H1, e2etest.Keys{"hostAccess": true, "cni.dev/valid-attachments": valid})
 			for range 2 {
 				_, err := e2etest.Call{Verb: "GC"}.Run(t, b.H1, conf)
 				e2etest.WantOK(t, "GC", err)

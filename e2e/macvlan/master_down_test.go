@@ -57,7 +57,7 @@ func TestMasterDownIsLogged(t *testing.T) {
 		e2etest.IP(t, b.H1.Namespace, "link set eth1 down")
 		n, rt := e2etest.NewContainer(t, b.H1, name)
 		var log bytes.Buffer
-		add := e2etest.Call{Verb: "ADD", Runtime: rt}.Command(t, e2etest.ConfWithDirs(t, b.H1, conf))
+		add := e2etest.Call{Verb: "ADD", Runtime: rt}.Command(t, b.H1, e2etest.Conf(t, b.H1, conf))
 		add.Stderr = &log
 		e2etest.WantOK(t, "ADD", b.H1.Do(add.Run))
 		if got := log.String(); strings.Count(got, "\n") != 1 || !strings.Contains(got, lab.Parent) {

@@ -172,7 +172,7 @@ func newContainerd(t *testing.T, h *lab.Host, more ...e2etest.Keys) *containerd 
 	for _, k := range more {
 		conf = e2etest.Merged(conf, k)
 	}
-	c.conf = e2etest.ConfWithDirs(t, h, conf)
+	c.conf = e2etest.Conf(t, h, conf)
 	// ctr's libcni and the lab's share one cache directory, as within one runtime.
 	const furnish = `cd "$0"
 		mkdir -p cache etc/cni/net.d etc/containerd opt/cni/bin run var/lib rootfs/bin
@@ -208,7 +208,7 @@ func (c *containerd) start() {
 	defer log.Close()
 	argv := c.argv("containerd")
 	cmd := exec.Command(argv[0], argv[1:]...)
-	cmd.Stdout, cmd.Stderr = log, log
+	cmd.Env, cmd.Stdout, cmd.Stderr = append(os.Environ(), c.host.DirEnv()...), log, log
 	if err := c.host.Do(cmd.Start); err != nil {
 		c.t.Fatal(err)
 	}

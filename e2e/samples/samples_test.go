@@ -238,7 +238,7 @@ func sampleHost(t *testing.T, conf string) *lab.Host {
 	}
 	h := c.Nodes[0].Host
 	e2etest.Eventually(t, "the cluster has chosen a VNI", func() bool {
-		networks, err := client.New(h.RunDir, "").Networks()
+		networks, err := client.New(h.RunDir, h.DataDir).Networks()
 		return err == nil && networks["red"].VNI != 0
 	})
 	return h
@@ -248,7 +248,7 @@ func sampleHost(t *testing.T, conf string) *lab.Host {
 // CNI 1.1.0.
 func wantLoads(t *testing.T, host *lab.Host, conf string) {
 	t.Helper()
-	conf = e2etest.WithoutDirs(t, conf, e2etest.Keys{"cniVersion": "1.1.0"})
+	conf = e2etest.WithKeys(t, conf, e2etest.Keys{"cniVersion": "1.1.0"})
 	if err := host.CNI(e2etest.Ours, e2etest.Reference).Status(t.Context(), conf); err != nil {
 		t.Errorf("STATUS: %v", err)
 	}
@@ -257,7 +257,6 @@ func wantLoads(t *testing.T, host *lab.Host, conf string) {
 // runConf attaches a container with a configuration and detaches it, on a sampleHost.
 func runConf(t *testing.T, host *lab.Host, conf string) {
 	t.Helper()
-	conf = e2etest.WithoutDirs(t, conf, nil)
 	c, err := host.AddContainer(t.Context(), "c")
 	if err != nil {
 		t.Fatal(err)

@@ -39,7 +39,7 @@ func TestVLANGoesWithLast(t *testing.T) {
 		{"no CNI_NETNS, no prevResult", e2etest.Keys{"type": "macvlan"}, func(t *testing.T, h *lab.Host, a *e2etest.Attachment) {
 			rt := *a.Runtime
 			rt.NetNS = ""
-			_, err := e2etest.Call{Verb: "DEL", Runtime: &rt}.Run(t, h, e2etest.ConfWithDirs(t, h, e2etest.Keys{"vlan": 100}))
+			_, err := e2etest.Call{Verb: "DEL", Runtime: &rt}.Run(t, h, e2etest.Conf(t, h, e2etest.Keys{"vlan": 100}))
 			e2etest.WantOK(t, "DEL", err)
 			e2etest.WantNoLink(t, a.Namespace)
 		}},
@@ -77,7 +77,7 @@ func collectOthers(t *testing.T, h *lab.Host, conf e2etest.Keys, gone *e2etest.A
 			valid = append(valid, types.GCAttachment{ContainerID: a.ContainerID, IfName: a.IfName})
 		}
 	}
-	_, err := e2etest.Call{Verb: "GC", Plugin: conf["type"].(string)}.Run(t, h, e2etest.ConfWithDirs(t, h, e2etest.Merged(conf, e2etest.Keys{"cni.dev/valid-attachments": valid})))
+	_, err := e2etest.Call{Verb: "GC", Plugin: conf["type"].(string)}.Run(t, h, e2etest.Conf(t, h, e2etest.Merged(conf, e2etest.Keys{"cni.dev/valid-attachments": valid})))
 	e2etest.WantOK(t, "GC", err)
 }
 
@@ -109,7 +109,7 @@ func TestVLANStays(t *testing.T) {
 			c2.Del()
 			e2etest.WantLinks(t, h, name)
 			e2etest.WantNothingHeld(t, h)
-			_, err := e2etest.Call{Verb: "GC", Plugin: e2etest.VLANPlugins[i%len(e2etest.VLANPlugins)]}.Run(t, h, e2etest.ConfWithDirs(t, h, e2etest.Merged(test.conf, e2etest.Keys{"cni.dev/valid-attachments": nil})))
+			_, err := e2etest.Call{Verb: "GC", Plugin: e2etest.VLANPlugins[i%len(e2etest.VLANPlugins)]}.Run(t, h, e2etest.Conf(t, h, e2etest.Merged(test.conf, e2etest.Keys{"cni.dev/valid-attachments": nil})))
 			e2etest.WantOK(t, "GC", err)
 			e2etest.WantLinks(t, h, name)
 		})
@@ -235,7 +235,7 @@ func TestVLANUnfinished(t *testing.T) {
 	c1 := e2etest.Attach(t, h, "c1", e2etest.Conf(t, h, conf)) // creates the ledger
 	c1.Del()
 	died()
-	_, err := e2etest.Call{Verb: "GC", Plugin: "ipvlan"}.Run(t, h, e2etest.ConfWithDirs(t, h, e2etest.Merged(conf, e2etest.Keys{"cni.dev/valid-attachments": nil})))
+	_, err := e2etest.Call{Verb: "GC", Plugin: "ipvlan"}.Run(t, h, e2etest.Conf(t, h, e2etest.Merged(conf, e2etest.Keys{"cni.dev/valid-attachments": nil})))
 	e2etest.WantOK(t, "GC", err)
 	e2etest.WantLinks(t, h)
 	died()

@@ -63,7 +63,6 @@ func TestSegmentRefused(t *testing.T) {
 		{"second in a chain", alone, e2etest.Keys{"prevResult": e2etest.Keys{"cniVersion": "1.1.0", "interfaces": []e2etest.Keys{{"name": "eth1"}}}}, e2etest.CodeConfig, []string{"prevResult:", "first"}},
 		{"results without interfaces", alone, e2etest.Keys{"cniVersion": "0.2.0"}, e2etest.CodeConfig, []string{"cniVersion:", "0.3.0"}},
 		{"a VLAN without a sub-interface", alone, e2etest.Keys{"vlan": 100}, e2etest.CodeParent, []string{"vlan: 100", "ip link add"}},
-		{"relative runDir", alone, e2etest.Keys{"runDir": "here"}, e2etest.CodeConfig, []string{"runDir"}},
 	}
 	for _, test := range tests {
 		t.Run(test.name, func(t *testing.T) {
@@ -72,7 +71,7 @@ func TestSegmentRefused(t *testing.T) {
 			test.before(t, h)
 			_, rt := e2etest.NewContainer(t, h, "c1")
 			links, records := e2etest.HostLinks(t, h), len(e2etest.ReadRecords(t, h).Attachments)
-			conf, err := json.Marshal(e2etest.Merged(e2etest.SegmentKeys(5001, e2etest.Keys{"cniVersion": "1.1.0", "name": "red", "dataDir": h.DataDir, "runDir": h.RunDir}), test.more))
+			conf, err := json.Marshal(e2etest.Merged(e2etest.SegmentKeys(5001, e2etest.Keys{"cniVersion": "1.1.0", "name": "red"}), test.more))
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -128,7 +127,7 @@ func TestSegmentGC(t *testing.T) {
 			list = append(list, types.GCAttachment{ContainerID: a.ID, IfName: "eth0"})
 		}
 		for _, plugin := range []e2etest.Keys{e2etest.SegmentKeys(5001, nil), {"type": "macvlan", "ipam": e2etest.TenantRanges}} { // in the order of the chain
-			conf, err := json.Marshal(e2etest.Merged(plugin, e2etest.Keys{"cniVersion": "1.1.0", "name": "red", "dataDir": h.DataDir, "runDir": h.RunDir, "cni.dev/valid-attachments": list}))
+			conf, err := json.Marshal(e2etest.Merged(plugin, e2etest.Keys{"cniVersion": "1.1.0", "name": "red", "cni.dev/valid-attachments": list}))
 			if err != nil {
 				t.Fatal(err)
 			}

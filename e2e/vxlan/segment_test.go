@@ -111,7 +111,7 @@ func TestSegmentResult(t *testing.T) {
 	t.Parallel()
 	h := e2etest.OneHost(t)
 	_, rt := e2etest.NewContainer(t, h, "c1")
-	alone := e2etest.SegmentKeys(5001, e2etest.Keys{"cniVersion": "1.1.0", "name": "red", "mtu": 1400, "port": 4789, "dataDir": h.DataDir, "runDir": h.RunDir})
+	alone := e2etest.SegmentKeys(5001, e2etest.Keys{"cniVersion": "1.1.0", "name": "red", "mtu": 1400, "port": 4789})
 	text, err := json.Marshal(alone)
 	if err != nil {
 		t.Fatal(err)

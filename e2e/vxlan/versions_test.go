@@ -70,7 +70,7 @@ func TestVxlanInput(t *testing.T) {
 		{"routed, no netns", "ADD", e2etest.Keys{"mode": "routed", "master": nil, "vni": 0, "prevResult": e2etest.Keys{"cniVersion": "1.1.0",
 			"interfaces": []e2etest.Keys{{"name": "eth0", "sandbox": "/nowhere"}}}}, e2etest.CodeLink, "prevResult"},
 	} {
-		conf, err := json.Marshal(e2etest.Merged(e2etest.SegmentKeys(5001, e2etest.Keys{"cniVersion": "1.1.0", "name": "red", "dataDir": h.DataDir, "runDir": h.RunDir}), test.more))
+		conf, err := json.Marshal(e2etest.Merged(e2etest.SegmentKeys(5001, e2etest.Keys{"cniVersion": "1.1.0", "name": "red"}), test.more))
 		if err != nil {
 			t.Fatal(err)
 		}

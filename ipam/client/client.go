@@ -9,7 +9,6 @@ package client
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"net/netip"
@@ -28,11 +27,12 @@ type Client struct {
 	runDir, dataDir string
 }
 
-// New returns a client of the ledger in runDir. dataDir has the audit log and the files that are kept over a reboot. "" means the default.
+// Host returns a client of this host's ledger.
+func Host() *Client { return New(ipam.RunDir(), ipam.DataDir()) }
+
+// New returns a client of the ledger in runDir. dataDir has the audit log and the files that are kept over a reboot.
 func New(runDir, dataDir string) *Client {
-	dataDir = cmp.Or(dataDir, ipam.DefaultDataDir)
-	l := ledger.New(ledger.Options{RunDir: runDir, AuditLog: AuditLog(dataDir)})
-	return &Client{l, l.RunDir(), dataDir}
+	return &Client{ledger.New(ledger.Options{RunDir: runDir, AuditLog: AuditLog(dataDir)}), runDir, dataDir}
 }
 
 // AuditLog returns the path of the audit log for a dataDir. For the default dataDir, it is in /var/log/underlay.
@@ -43,40 +43,12 @@ func AuditLog(dataDir string) string {
 	return filepath.Join(dataDir, filepath.Base(ledger.DefaultAuditLog))
 }
 
-// Dirs returns the arguments of New for the keys dataDir and runDir of a configuration. These take precedence over the keys of its
-// ipam object.
-//
-// Without runDir, dataDir is ignored: configurations of host-local may have one for each network, but the networks of a host need
-// the same ledger, which counts the users of shared interfaces.
-func Dirs(dataDir, runDir string, ipamObject json.RawMessage) (run, data string) {
-	d, r := ipam.Dirs(ipamObject)
-	dataDir, runDir = cmp.Or(dataDir, d), cmp.Or(runDir, r)
-	if runDir == "" {
-		dataDir = ""
-	}
-	return runDir, dataDir
-}
-
 // DataDir returns the directory of files that are kept over a reboot.
 func (c *Client) DataDir() string { return c.dataDir }
-
-// ValidateDirs refuses relative paths, which depend on the working directory of the runtime.
-func (c *Client) ValidateDirs() error {
-	if !filepath.IsAbs(c.runDir) {
-		return ipam.FieldErrorf("runDir", "%q is not an absolute path", c.runDir)
-	}
-	if !filepath.IsAbs(c.dataDir) {
-		return ipam.FieldErrorf("dataDir", "%q is not an absolute path", c.dataDir)
-	}
-	return nil
-}
 
 // Allocate allocates the addresses of an attachment. If the pool is full or a requested address is in use, it first releases leaked
 // attachments, those of containers that ended without a DEL. In a cluster pool, a container that is not a pod is its own owner.
 func (c *Client) Allocate(ctx context.Context, req ipam.AllocateRequest) (ipam.Allocation, error) {
-	if err := c.ValidateDirs(); err != nil {
-		return ipam.Allocation{}, err
-	}
 	if req.ClusterPool != "" {
 		// The datastore keeps the owner of an address over a reboot; the ledger does not survive one.
 		req.Owner = cmp.Or(req.Owner, req.Attachment.ContainerID)
@@ -178,7 +150,7 @@ func (c *Client) claimFor(ctx context.Context, req ipam.AllocateRequest, why *ip
 //
 // If the ledger cannot be used, Release logs that and succeeds. Garbage collection releases the attachment later.
 func (c *Client) Release(ctx context.Context, req ipam.ReleaseRequest, unlink func(ipam.AttachmentRecord) error) (found bool, err error) {
-	if c.ValidateDirs() != nil || !c.Exists() {
+	if !c.Exists() {
 		return false, nil // nothing is allocated there
 	}
 	found, err = c.release(ctx, req, unlink)
@@ -221,9 +193,6 @@ func (c *Client) release(ctx context.Context, req ipam.ReleaseRequest, unlink fu
 // the call, and those whose namespace is gone. A new ledger does not know the runtime of attachments that it found in the kernel: they
 // are kept while their namespace exists. It goes on after an error.
 func (c *Client) Collect(ctx context.Context, network, runtime string, valid func(containerID, ifName string) bool, release func(ipam.ReleaseRequest) error) error {
-	if c.ValidateDirs() != nil {
-		return nil
-	}
 	began := fault.Now()
 	all, err := c.Attachments(ctx, network)
 	if err != nil {
@@ -246,9 +215,6 @@ func (c *Client) Collect(ctx context.Context, network, runtime string, valid fun
 // Status reports why an ADD would fail, also if it is repeated: the ledger cannot be used, the node does not know the pool, or, with
 // StatusOnExhausted, the pool is full.
 func (c *Client) Status(ctx context.Context, cfg ipam.Config) error {
-	if err := c.ValidateDirs(); err != nil {
-		return err
-	}
 	p := cfg.Pool
 	if cfg.ClusterPool != "" {
 		var err error
@@ -274,9 +240,6 @@ func (c *Client) Status(ctx context.Context, cfg ipam.Config) error {
 
 // Check compares an attachment's record with the addresses that its ADD returned.
 func (c *Client) Check(ctx context.Context, att ipam.AttachmentID, want []netip.Addr) error {
-	if err := c.ValidateDirs(); err != nil {
-		return err
-	}
 	_, addresses, found, err := c.Attachment(ctx, att)
 	if err != nil {
 		return err

@@ -38,18 +38,18 @@ func newClient(t *testing.T) *Client {
 	return c
 }
 
-// TestDirs: only runDir selects another ledger.
-func TestDirs(t *testing.T) {
-	t.Parallel()
-	for _, tt := range []struct{ dataDir, runDir, ipam, run, data string }{
-		{"", "", `{}`, "", ""},
-		{"/d", "", `{"dataDir":"/e"}`, "", ""},
-		{"", "/r", `{"dataDir":"/e"}`, "/r", "/e"},
-		{"/d", "/r", `{"dataDir":"/e","runDir":"/s"}`, "/r", "/d"},
-		{"/d", "", `{"runDir":"/s","subnet":1}`, "/s", "/d"},
+// TestHost: the environment overrides the directories, and the audit log follows the data directory.
+func TestHost(t *testing.T) {
+	for _, tt := range []struct{ run, data, want string }{
+		{"", "", "/run/underlay /var/lib/underlay /var/log/underlay/audit.jsonl"},
+		{"/r", "", "/r /var/lib/underlay /var/log/underlay/audit.jsonl"},
+		{"", "/d", "/run/underlay /d /d/audit.jsonl"},
 	} {
-		if run, data := Dirs(tt.dataDir, tt.runDir, []byte(tt.ipam)); run != tt.run || data != tt.data {
-			t.Errorf("%+v: got %q, %q", tt, run, data)
+		t.Setenv("UNDERLAY_RUN_DIR", tt.run)
+		t.Setenv("UNDERLAY_DATA_DIR", tt.data)
+		c := Host()
+		if got := c.RunDir() + " " + c.DataDir() + " " + AuditLog(c.DataDir()); got != tt.want {
+			t.Errorf("%+v: got %s", tt, got)
 		}
 	}
 }
@@ -377,7 +377,7 @@ func TestRelease(t *testing.T) {
 	if found, err := release(nil); found || err != nil || c.Exists() {
 		t.Errorf("without a ledger: %v, %v, created one: %v", found, err, c.Exists())
 	}
-	if found, err := New("relative", "").Release(t.Context(), ipam.ReleaseRequest{}, nil); found || err != nil {
+	if found, err := New(filepath.Join(t.TempDir(), "none"), t.TempDir()).Release(t.Context(), ipam.ReleaseRequest{}, nil); found || err != nil {
 		t.Errorf("without a directory: %v, %v", found, err)
 	}
 }

@@ -20,6 +20,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"strconv"
 	"sync"
 	"time"
 
@@ -41,20 +42,20 @@ const (
 
 // Options of a Ledger.
 type Options struct {
-	// RunDir holds ledger.db, and is on a tmpfs; default ipam.DefaultRunDir. The lock is the file
+	// RunDir holds ledger.db, and is on a tmpfs; default ipam.RunDir. The lock is the file
 	// RunDir + ".lock", outside of it, so that it survives the removal of RunDir.
 	RunDir string
 	// AuditLog is the path of the audit log; default DefaultAuditLog.
 	AuditLog string
 	// Now is the wall clock; default fault.Now.
 	Now func() time.Time
-	// Uptime is the time since the boot; default: that of the running kernel.
+	// Uptime is the time since the boot; default: that of this node.
 	Uptime func() time.Duration
 	// Logf logs events such as a rebuild of the ledger; default: to stderr.
 	Logf func(format string, args ...any)
 	// Discover finds the attachments of running containers; default: the function Discover.
 	Discover func() ([]ipam.DiscoveredAttachment, error)
-	// BootID is the boot that the ledger is for; default: that of the running kernel.
+	// BootID is the boot that the ledger is for; default: fault.Boot.
 	BootID string
 }
 
@@ -68,7 +69,7 @@ type Ledger struct {
 // New returns the ledger in o.RunDir. The first call that needs the file creates it.
 func New(o Options) *Ledger {
 	if o.RunDir == "" {
-		o.RunDir = ipam.DefaultRunDir
+		o.RunDir = ipam.RunDir()
 	}
 	if o.AuditLog == "" {
 		o.AuditLog = DefaultAuditLog
@@ -92,10 +93,18 @@ func New(o Options) *Ledger {
 	return &Ledger{o, boot}
 }
 
+// uptime returns how long init has run: a node that is a container starts later than its kernel. A time namespace shifts
+// the clock and the start time alike.
 func uptime() time.Duration {
-	var t unix.Timespec
-	_ = unix.ClockGettime(unix.CLOCK_BOOTTIME, &t) // always succeeds for this clock
-	return time.Duration(t.Nano())
+	var now unix.Timespec
+	_ = unix.ClockGettime(unix.CLOCK_BOOTTIME, &now) // always succeeds for this clock
+	// The start time is field 22 of proc_pid_stat(5), in ticks of 10 ms. Field 2, the name, ends with the last ")".
+	var ticks uint64
+	stat, _ := os.ReadFile("/proc/1/stat") // without it, the boot of the kernel counts
+	if fields := bytes.Fields(stat[bytes.LastIndexByte(stat, ')')+1:]); len(fields) > 19 {
+		ticks, _ = strconv.ParseUint(string(fields[19]), 10, 64)
+	}
+	return time.Duration(now.Nano()) - time.Duration(ticks)*10*time.Millisecond
 }
 
 // RunDir returns Options.RunDir.

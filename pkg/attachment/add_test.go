@@ -27,7 +27,7 @@ func (h *host) add(t *testing.T, container *netns.NS, master, subnet, address st
 		Create: link.Macvlan{Mode: link.ModeBridge}.Create,
 		Diff:   func(rtnl.Link) string { return "" },
 	}}
-	conf.Name, conf.RunDir, conf.DataDir = "lan", h.client.RunDir(), t.TempDir()
+	conf.Name = "lan"
 	conf.IPAM = fmt.Appendf(nil, `{"type": "underlay", "subnet": %q}`, subnet)
 	if address != "" {
 		conf.RuntimeConfig.IPs = []string{address}
@@ -39,8 +39,7 @@ func (h *host) add(t *testing.T, container *netns.NS, master, subnet, address st
 // If an ADD is repeated with another address and fails before it replaces the link, it
 // deletes the link of the first ADD, whose address it has released.
 func TestRepeatedAddFails(t *testing.T) {
-	t.Parallel()
-	h, container := newHost(t), testutil.NewNetns(t)
+	h, container := newOwnHost(t), testutil.NewNetns(t)
 	testutil.Batch(t, h.NS, "ip", `link add br0 type bridge
 link add eth3 type veth peer name eth4
 link set eth3 up master br0
@@ -62,11 +61,9 @@ link set eth3 up master br0
 // A restarted container gets its address again although the kernel has yet to delete the previous link, which has its MAC. A requested
 // address is not quarantined if that takes too long.
 func TestPreviousLink(t *testing.T) {
-	t.Parallel()
 	for _, requested := range []string{"192.0.2.10", ""} {
 		t.Run("requested "+requested, func(t *testing.T) {
-			t.Parallel()
-			h, previous, container := newHost(t), testutil.NewNetns(t), testutil.NewNetns(t)
+			h, previous, container := newOwnHost(t), testutil.NewNetns(t), testutil.NewNetns(t)
 			must(t, h.add(t, previous, "eth1", "192.0.2.0/24", requested))
 			id := ipam.AttachmentID{Network: "lan", ContainerID: "c1", IfName: "eth0"}
 			before, _, _, err := h.client.Attachment(t.Context(), id)
@@ -117,8 +114,7 @@ func TestRetryPauses(t *testing.T) {
 // The kernel announces a MAC that a later plugin sets, and CHECK accepts an on-link route that another IPAM plugin returned with the
 // gateway 0.0.0.0.
 func TestOtherPlugins(t *testing.T) {
-	t.Parallel()
-	h, container := newHost(t), testutil.NewNetns(t)
+	h, container := newOwnHost(t), testutil.NewNetns(t)
 	must(t, h.add(t, container, "eth1", "192.0.2.0/24", "192.0.2.10"))
 	if got := testutil.Exec(t, container, "cat", "/proc/sys/net/ipv4/conf/eth0/arp_notify"); got != "1\n" {
 		t.Errorf("arp_notify is %s", got)
@@ -134,8 +130,7 @@ func TestOtherPlugins(t *testing.T) {
 
 // A container with an IPv6 address reaches itself if IPv6 is off by default, and keeps the address when its interface goes down.
 func TestAddIPv6(t *testing.T) {
-	t.Parallel()
-	h, container := newHost(t), testutil.NewNetns(t)
+	h, container := newOwnHost(t), testutil.NewNetns(t)
 	testutil.Exec(t, container, "sysctl", "-qw", "net.ipv6.conf.all.disable_ipv6=1", "net.ipv6.conf.default.disable_ipv6=1")
 	testutil.Batch(t, container, "ip", "link set lo up")
 	must(t, h.add(t, container, "eth1", "2001:db8::/64", "2001:db8::10"))

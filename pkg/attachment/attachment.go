@@ -175,7 +175,7 @@ type call struct {
 
 // newCall checks all that can be checked without looking at the kernel.
 func newCall(req *cni.Request, conf *Config) (*call, error) {
-	c := &call{Config: conf, req: req, linkType: conf.effectiveLinkType(), id: conf.AttachmentID(req), client: Client(conf)}
+	c := &call{Config: conf, req: req, linkType: conf.effectiveLinkType(), id: conf.AttachmentID(req), client: client.Host()}
 	var err error
 	if c.ipamType, err = conf.IPAMType(); err != nil {
 		return nil, err
@@ -203,7 +203,7 @@ func newCall(req *cni.Request, conf *Config) (*call, error) {
 	if err := c.validate(); err != nil {
 		return nil, err
 	}
-	return c, c.client.ValidateDirs()
+	return c, nil
 }
 
 // MinMTU and MinMTUIPv6 are the smallest MTUs at which the kernel enables IPv4 and IPv6 on a
@@ -316,16 +316,6 @@ func (c *call) isRouted() bool { return c.linkType.Veth != nil && c.linkType.Vet
 // AttachmentID returns the ID of the attachment that a request names.
 func (c *Config) AttachmentID(req *cni.Request) ipam.AttachmentID {
 	return ipam.AttachmentID{Network: c.Name, ContainerID: req.ContainerID, IfName: req.IfName}
-}
-
-// Client returns the client of the ledger that the configuration names. It works with an
-// invalid configuration too.
-func Client(conf *Config) *client.Client {
-	object := conf.IPAM
-	if t, err := conf.IPAMType(); err != nil || t != BuiltinIPAM {
-		object = nil // the dataDir key belongs to the other IPAM plugin
-	}
-	return client.New(client.Dirs(conf.DataDir, conf.RunDir, object))
 }
 
 // WithNetns calls f with a handle on the container's namespace.

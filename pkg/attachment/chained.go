@@ -37,10 +37,7 @@ func (c Chained) ID(req *cni.Request) ipam.AttachmentID {
 
 // Add records an attachment. If *err is an error, undo releases the attachment, unless it was recorded before.
 func (c Chained) Add(ctx context.Context, req *cni.Request, shared ipam.SharedResources) (undo func(err *error), err error) {
-	l := Client(c.Config)
-	if err := l.ValidateDirs(); err != nil {
-		return nil, err
-	}
+	l := client.Host()
 	a, err := l.Allocate(ctx, ipam.AllocateRequest{
 		Attachment: c.ID(req), Owner: req.Args.Owner, PodUID: req.Args.PodUID, Runtime: client.Runtime(req.Path), Netns: ledger.NetnsRefAt(req.Netns), Shared: shared,
 	})
@@ -70,7 +67,7 @@ func (c Chained) Add(ctx context.Context, req *cni.Request, shared ipam.SharedRe
 
 // Del releases an attachment. found is false if there was no record.
 func (c Chained) Del(ctx context.Context, req *cni.Request) (found bool, err error) {
-	return c.release(ctx, Client(c.Config), ipam.ReleaseRequest{Attachment: c.ID(req)})
+	return c.release(ctx, client.Host(), ipam.ReleaseRequest{Attachment: c.ID(req)})
 }
 
 func (c Chained) release(ctx context.Context, l *client.Client, req ipam.ReleaseRequest) (found bool, err error) {
@@ -86,7 +83,7 @@ func (c Chained) GC(ctx context.Context, req *cni.Request) error {
 	if err != nil {
 		return err
 	}
-	l := Client(c.Config)
+	l := client.Host()
 	return l.Collect(ctx, c.network(), client.Runtime(req.Path), valid.Has, func(r ipam.ReleaseRequest) error {
 		_, err := c.release(ctx, l, r)
 		return err
@@ -95,7 +92,7 @@ func (c Chained) GC(ctx context.Context, req *cni.Request) error {
 
 // Check returns the record of an attachment.
 func (c Chained) Check(ctx context.Context, req *cni.Request) (ipam.AttachmentRecord, error) {
-	r, _, found, err := Client(c.Config).Attachment(ctx, c.ID(req))
+	r, _, found, err := client.Host().Attachment(ctx, c.ID(req))
 	if err == nil && !found {
 		err = cni.CheckErrorf("the ledger has no record of attachment %s", c.ID(req))
 	}
@@ -104,7 +101,7 @@ func (c Chained) Check(ctx context.Context, req *cni.Request) (ipam.AttachmentRe
 
 // Status reports with code 50 why Add would fail.
 func (c Chained) Status(ctx context.Context) error {
-	if err := Client(c.Config).Status(ctx, ipam.Config{}); err != nil {
+	if err := client.Host().Status(ctx, ipam.Config{}); err != nil {
 		return cni.Errorf(cni.CodeNotAvailable, "%w", err)
 	}
 	return nil

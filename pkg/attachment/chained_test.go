@@ -11,10 +11,10 @@ import (
 
 // The undo of an ADD has a deadline: another process may hold the lock of the parent.
 func TestChainedUndo(t *testing.T) {
-	t.Parallel()
-	h, limited := newHost(t), false
+	newOwnHost(t)
+	limited := false
 	conf := &Config{}
-	conf.Name, conf.RunDir, conf.DataDir = "lan", h.client.RunDir(), t.TempDir()
+	conf.Name = "lan"
 	c := Chained{Config: conf, Plugin: "vxlan", DeleteLinks: func(ctx context.Context, _ ipam.AttachmentRecord) (unlock func(), err error) {
 		_, limited = ctx.Deadline()
 		return func() {}, nil

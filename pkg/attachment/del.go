@@ -31,7 +31,7 @@ func Del(ctx context.Context, req *cni.Request, conf *Config) error {
 		fault.Point("attachment.delegated.released")
 	}
 
-	c := Client(conf)
+	c := client.Host()
 	if err := t.deleteGuardEntries(ctx, c.RunDir(), id); err != nil {
 		fmt.Fprintln(os.Stderr, "underlay:", err) // the next GC deletes what is left
 	}

@@ -16,8 +16,7 @@ import (
 
 // TestDelTearsDownOnce: DEL calls TearDown once, also if the container's namespace is gone.
 func TestDelTearsDownOnce(t *testing.T) {
-	t.Parallel()
-	h := newHost(t)
+	h := newOwnHost(t)
 	calls := 0
 	veth := LinkType{
 		Kind: "veth", Create: link.Veth{}.Create, Diff: func(rtnl.Link) string { return "" }, NoParent: true,
@@ -29,7 +28,7 @@ func TestDelTearsDownOnce(t *testing.T) {
 		},
 	}
 	conf := &Config{ConflictDetection: DetectOff, PluginLinkType: veth}
-	conf.Name, conf.RunDir, conf.DataDir = "lan", h.client.RunDir(), t.TempDir()
+	conf.Name = "lan"
 	conf.IPAM = json.RawMessage(`{"type": "underlay", "subnet": "192.0.2.0/24"}`)
 	req := &cni.Request{ContainerID: "c1", IfName: "eth0", Netns: fmt.Sprintf("/proc/self/fd/%d", testutil.NewNetns(t).Fd())}
 	must(t, h.Do(func() error { _, err := Add(t.Context(), req, conf); return err }))
@@ -46,10 +45,9 @@ func TestDelTearsDownOnce(t *testing.T) {
 // TestDelAfterGuard: if the key guard was removed from the configuration after the ADD, DEL still deletes the map entries. Otherwise the next
 // container with this MAC would receive nothing.
 func TestDelAfterGuard(t *testing.T) {
-	t.Parallel()
-	h := newHost(t)
+	h := newOwnHost(t)
 	conf := &Config{Master: "eth1", ConflictDetection: DetectOff, PluginLinkType: LinkType{Kind: "macvlan", GuardMode: guard.ModeBridge}}
-	conf.Name, conf.RunDir, conf.DataDir = "lan", h.client.RunDir(), t.TempDir()
+	conf.Name = "lan"
 	conf.IPAM = json.RawMessage(`{"type": "underlay", "subnet": "192.0.2.0/24"}`)
 	for _, netnsGone := range []bool{false, true} {
 		req := &cni.Request{ContainerID: "c1", IfName: "eth0", Netns: fmt.Sprintf("/proc/self/fd/%d", testutil.NewNetns(t).Fd())}

@@ -28,7 +28,7 @@ func GC(ctx context.Context, req *cni.Request, conf *Config) error {
 	if err != nil { // as with DEL
 		fmt.Fprintln(os.Stderr, "underlay:", err)
 	}
-	c := Client(conf)
+	c := client.Host()
 	errs := []error{c.Collect(ctx, conf.Name, client.Runtime(req.Path), valid.Has, func(r ipam.ReleaseRequest) error {
 		_, err := release(ctx, c, t, r, netns.ID{})
 		return err
@@ -51,7 +51,7 @@ func GC(ctx context.Context, req *cni.Request, conf *Config) error {
 // attachment in the ledger uses them.
 func deleteUnused(ctx context.Context, c *client.Client, conf *Config) error {
 	s := ipam.SharedResources{Parent: conf.masterName(), VLAN: conf.VLAN, HostAccess: conf.usesShim()}
-	if _, _, hasVLAN := link.SplitVLAN(s.Parent); !hasVLAN && !s.UsesSharedLink() || c.ValidateDirs() != nil {
+	if _, _, hasVLAN := link.SplitVLAN(s.Parent); !hasVLAN && !s.UsesSharedLink() {
 		return nil
 	}
 	h, err := rtnl.Open()

@@ -45,6 +45,15 @@ func newHost(t *testing.T) *host {
 	return h
 }
 
+// newOwnHost returns a host whose ledger the commands of this process use.
+func newOwnHost(t *testing.T) *host {
+	t.Helper()
+	h := newHost(t)
+	t.Setenv(ipam.RunDirEnv, h.client.RunDir())
+	t.Setenv(ipam.DataDirEnv, h.client.DataDir())
+	return h
+}
+
 // attach records a container that uses the host shim, and creates the host's routes to
 // it.
 func (h *host) attach(t *testing.T, containerID string) ipam.AttachmentRecord {

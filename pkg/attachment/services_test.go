@@ -16,7 +16,6 @@ import (
 
 // TestServices: a container with services has routes to them through the host, and CHECK misses a deleted one.
 func TestServices(t *testing.T) {
-	t.Parallel()
 	ipv4, both := `{"type": "underlay", "subnet": "192.0.2.0/24"}`, `{"type": "underlay", "ranges": [[{"subnet": "192.0.2.0/24"}], [{"subnet": "2001:db8::/64"}]]}`
 	tests := []struct {
 		name, ipam string
@@ -30,13 +29,12 @@ func TestServices(t *testing.T) {
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
-			t.Parallel()
-			h, container := newHost(t), testutil.NewNetns(t)
+			h, container := newOwnHost(t), testutil.NewNetns(t)
 			testutil.Exec(t, h.NS, "ip", "addr", "add", "2001:db8::1/64", "dev", "eth1", "nodad")
 			kind := LinkType{Kind: "macvlan", Create: link.Macvlan{Mode: link.ModeBridge}.Create, Diff: func(rtnl.Link) string { return "" }}
 			kind.CreateShim = kind.Create
 			conf := &Config{Master: "eth1", ConflictDetection: DetectOff, Services: tt.services, PluginLinkType: kind}
-			conf.Name, conf.RunDir, conf.DataDir, conf.IPAM = "lan", h.client.RunDir(), t.TempDir(), json.RawMessage(tt.ipam)
+			conf.Name, conf.IPAM = "lan", json.RawMessage(tt.ipam)
 			req := &cni.Request{ContainerID: "c1", IfName: "eth0", Netns: fmt.Sprintf("/proc/self/fd/%d", container.Fd())}
 			var res *current.Result
 			err := h.Do(func() (err error) { res, err = Add(t.Context(), req, conf); return err })

@@ -54,10 +54,6 @@ type NetConf struct {
 			IPs []string `json:"ips"`
 		} `json:"cni"`
 	} `json:"args"`
-	// DataDir and RunDir are the folders of the audit log and the ledger; "" means the
-	// default.
-	DataDir string `json:"dataDir"`
-	RunDir  string `json:"runDir"`
 
 	// RawValidAttachments is nil if the key is absent, "null" if it is null.
 	RawValidAttachments json.RawMessage `json:"cni.dev/valid-attachments"`

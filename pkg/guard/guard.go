@@ -39,7 +39,7 @@ type Guard struct {
 }
 
 // Open opens the programs and maps. The error wraps ErrNotLoaded if there are none, and ErrOtherVersion if they are of another version.
-// runDir is the directory of the ledger: each has its own programs. Until Close, no other process can open them.
+// runDir is the run directory of the host. Until Close, no other process can open them.
 func Open(ctx context.Context, runDir string) (*Guard, error) { return open(ctx, runDir, false) }
 
 // Load is Open, but loads the programs if there are none, and replaces those of another version. The error wraps ErrNotSupported if the
@@ -78,7 +78,7 @@ func (g *Guard) Close() {
 // Path returns the path at which another object of this host can be pinned.
 func (g *Guard) Path(name string) string { return filepath.Join(g.dir, name) }
 
-// HasFence reports whether an agent has pinned Fence. The program applies to all ledgers of the host.
+// HasFence reports whether an agent has pinned Fence. The program applies to the whole kernel.
 func HasFence() bool {
 	all, _ := filepath.Glob(filepath.Join(fileSystem(), "underlay*", Fence))
 	return len(all) > 0
@@ -111,7 +111,8 @@ func mountFileSystem() error {
 	return nil
 }
 
-// dirOf returns the directory in which the objects of a ledger are pinned.
+// dirOf returns the directory in which the objects of a host are pinned. The hosts of a test share one BPF file system,
+// and differ in runDir.
 func dirOf(runDir string) string {
 	if runDir == "/run/underlay" {
 		return filepath.Join(fileSystem(), "underlay")

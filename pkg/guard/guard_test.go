@@ -377,37 +377,6 @@ func TestAllowedAddresses(t *testing.T) {
 	}
 }
 
-// TestTwoLedgers: each ledger has its own maps, and an interface has the containers of one.
-func TestTwoLedgers(t *testing.T) {
-	_, g, h, link := newHost(t)
-	one := Endpoint{Index: link("ul1").Index, Parent: link("eth1"), MAC: []byte{2, 0, 0, 0, 0, 1}}
-	if err := g.Set(h, one); err != nil {
-		t.Fatal(err)
-	}
-	other, err := Load(t.Context(), t.TempDir())
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer other.Close()
-	if diff := cmp.Diff(map[string]int{}, sizes(t, other)); diff != "" {
-		t.Errorf("the second ledger has entries of the first (-want +got):\n%s", diff)
-	}
-	two := Endpoint{Index: link("ul2").Index, Parent: link("eth1"), MAC: []byte{2, 0, 0, 0, 0, 2}}
-	if err := other.Set(h, two); err == nil || !strings.Contains(err.Error(), "eth1 has guarded containers of another ledger") {
-		t.Errorf("a container of the second ledger on the same interface: %v", err)
-	}
-	routed := Endpoint{Index: link("ul3").Index, MAC: []byte{2, 0, 0, 0, 0, 3}}
-	if err := other.Set(h, routed); err != nil {
-		t.Errorf("a container that the host routes to: %v", err)
-	}
-	if err := h.DeleteLink(one.Index); err != nil {
-		t.Fatal(err)
-	}
-	if err := other.Set(h, two); err != nil {
-		t.Errorf("after the last container of the first ledger: %v", err)
-	}
-}
-
 // TestForeignFilter: on Linux before 6.6, guard leaves the tc filter of another application alone.
 func TestForeignFilter(t *testing.T) {
 	_, g, h, link := newHost(t)

@@ -3,9 +3,9 @@ package guard
 import (
 	"errors"
 	"fmt"
-	"io/fs"
 	"os"
 	"path/filepath"
+	"slices"
 
 	"github.com/cilium/ebpf"
 	"golang.org/x/sys/unix"
@@ -25,11 +25,7 @@ func (g *Guard) load(pins string) error {
 		return err
 	}
 	defer h.Close()
-	others, err := g.otherLedgers()
-	if err != nil {
-		return err
-	}
-	old, err := usedMaps(h, others)
+	old, err := usedMaps(h)
 	if err != nil {
 		return err
 	}
@@ -112,8 +108,15 @@ func (g *Guard) create(old mapSet) (unfinished string, oldFlows *oldMap, err err
 
 // isPinned reports whether some version has the map.
 func (g *Guard) isPinned(name string, m *ebpf.Map) bool {
-	pinned, err := pinnedMaps(g.dir, name)
-	return err == nil && pinned[idOf(m)] != ""
+	paths, _ := filepath.Glob(g.Path(filepath.Join(allVersions, "maps", name))) // the pattern is valid
+	return slices.ContainsFunc(paths, func(path string) bool {
+		pinned, err := ebpf.LoadPinnedMap(path, nil)
+		if err != nil {
+			return false
+		}
+		defer pinned.Close()
+		return idOf(pinned) == idOf(m)
+	})
 }
 
 // attachAll attaches the programs to all endpoints and their parents, each in the place of the old one.
@@ -139,7 +142,7 @@ func (g *Guard) attachAll(h *rtnl.Handle, endpoints map[uint32]bpfEndpoint) erro
 
 // InUse reports whether the host has guarded containers.
 func InUse(h *rtnl.Handle) (bool, error) {
-	used, err := usedMaps(h, nil)
+	used, err := usedMaps(h)
 	used.Close()
 	return len(used) > 0, err
 }
@@ -161,35 +164,6 @@ func idOf(m *ebpf.Map) ebpf.MapID {
 	}
 	id, _ := info.ID()
 	return id
-}
-
-// pinnedMaps returns the directories of the ledgers that match a pattern, by the IDs of their maps with this name.
-func pinnedMaps(pattern, name string) (map[ebpf.MapID]string, error) {
-	paths, err := filepath.Glob(filepath.Join(pattern, allVersions, "maps", name))
-	out := make(map[ebpf.MapID]string)
-	for _, path := range paths {
-		m, err := ebpf.LoadPinnedMap(path, nil)
-		if errors.Is(err, fs.ErrNotExist) { // deleted since
-			continue
-		}
-		if err != nil {
-			return nil, fmt.Errorf("open %s: %w", path, err)
-		}
-		out[idOf(m)] = filepath.Join(path, "../../..")
-		m.Close()
-	}
-	return out, err
-}
-
-// otherLedgers returns the directories in which the maps of other ledgers are pinned, by the ID of their map of endpoints.
-func (g *Guard) otherLedgers() (map[ebpf.MapID]string, error) {
-	all, err := pinnedMaps(filepath.Join(fileSystem(), "underlay*"), bpfMapEndpoints)
-	for id, dir := range all {
-		if dir == g.dir {
-			delete(all, id)
-		}
-	}
-	return all, err
 }
 
 // mapsOf opens the maps that a program uses. The error wraps os.ErrNotExist if the program is gone.
@@ -226,9 +200,8 @@ func mapsOf(id ebpf.ProgramID) (_ mapSet, err error) {
 	return out, nil
 }
 
-// usedMaps opens the maps of a program that is attached to a host end in a network namespace; nil if there is none. It ignores those of
-// other ledgers.
-func usedMaps(h *rtnl.Handle, others map[ebpf.MapID]string) (mapSet, error) {
+// usedMaps opens the maps of a program that is attached to a host end in a network namespace; nil if there is none.
+func usedMaps(h *rtnl.Handle) (mapSet, error) {
 	links, err := h.Links()
 	if err != nil {
 		return nil, err
@@ -245,7 +218,7 @@ func usedMaps(h *rtnl.Handle, others map[ebpf.MapID]string) (mapSet, error) {
 		if errors.Is(err, os.ErrNotExist) { // the container was deleted since
 			continue
 		}
-		if m := used[bpfMapEndpoints]; err != nil || m != nil && others[idOf(m)] == "" {
+		if err != nil || used[bpfMapEndpoints] != nil {
 			return used, err
 		}
 		used.Close()

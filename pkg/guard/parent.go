@@ -22,7 +22,6 @@ func (g *Guard) ensureParent(h *rtnl.Handle, parent rtnl.Link, shared bool) erro
 	w := writer{err}
 	if !attached {
 		g.deleteGoneParents(&w, h)
-		w.do(func() error { return g.checkParent(h, parent) })
 		w.add(g.maps.Parents, index, &bpfParent{Since: monotonic()})
 		w.do(func() error { return g.attachParent(h, parent.Index) })
 	}
@@ -103,34 +102,6 @@ func (g *Guard) deleteGoneParents(w *writer, h *rtnl.Handle) {
 	for _, index := range parents {
 		w.delete(g.maps.Parents, index)
 	}
-}
-
-// checkParent fails if another ledger has containers on the parent: only one program can deliver what comes in.
-func (g *Guard) checkParent(h *rtnl.Handle, parent rtnl.Link) error {
-	program, err := parentProgram(h, parent.Index)
-	if err != nil || program == 0 {
-		return err
-	}
-	used, err := mapsOf(program)
-	if err != nil {
-		return err
-	}
-	defer used.Close()
-	others, err := g.otherLedgers()
-	if err != nil || used[bpfMapEndpoints] == nil {
-		return err
-	}
-	other := others[idOf(used[bpfMapEndpoints])]
-	if other == "" {
-		return nil
-	}
-	endpoints, err := entries[uint32, bpfEndpoint](used[bpfMapEndpoints])
-	for index, e := range endpoints {
-		if _, err := h.LinkByIndex(int(index)); err == nil && int(e.Parent) == parent.Index {
-			return fmt.Errorf("%s has guarded containers of another ledger, whose eBPF maps are in %s; all networks with guard on an interface need the same runDir", parent.Name, other)
-		}
-	}
-	return err
 }
 
 // setHostPrefixes records to which addresses containers may send to the host. A host that has only a link-local address on the parent,

@@ -9,6 +9,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/underlay-cni/underlay/ipam"
+	"github.com/underlay-cni/underlay/ipam/client"
 	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/ipam/ledger"
 )
@@ -30,7 +31,7 @@ func (a *app) addressList() *cobra.Command {
 			default:
 				return usageErrorf("--state: %q is none of allocated, cooldown, quarantined", state)
 			}
-			all, err := a.ledger().Addresses(cmd.Context())
+			all, err := client.Host().Addresses(cmd.Context())
 			if err != nil {
 				return err
 			}
@@ -125,7 +126,7 @@ func netnsText(n ipam.Netns, gone bool) string {
 // findAddress looks an address up in the ledger. If several pools have it, pool has to name one of them, unless a container uses it in only
 // one.
 func (a *app) findAddress(cmd *cobra.Command, pool string, addr netip.Addr) (v addressView, found bool, err error) {
-	l := a.ledger()
+	l := client.Host()
 	all, err := l.Addresses(cmd.Context())
 	if err != nil {
 		return v, false, err
@@ -234,7 +235,7 @@ line. If a reboot ended the container, UNTIL is the time of the reboot or later.
 					return err
 				}
 			}
-			all, err := a.ledger().History(cmd.Context(), addr)
+			all, err := client.Host().History(cmd.Context(), addr)
 			if err != nil {
 				return err
 			}
@@ -337,7 +338,7 @@ func (a *app) release(cmd *cobra.Command, pool string, addr netip.Addr, force bo
 		err := fmt.Errorf("address %s is %s, whose namespace %s exists", addr, v.Description(), v.Netns.Path)
 		return v.AddressRecord, withHint(err, "stop the container, which releases the address; with --force others get it while the container uses it")
 	}
-	l := a.ledger()
+	l := client.Host()
 	defer l.Notify()
 	return v.AddressRecord, l.ReleaseAddress(cmd.Context(), v.AddressRecord)
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/underlay-cni/underlay/ipam"
+	"github.com/underlay-cni/underlay/ipam/client"
 	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/pkg/agent/api"
 )
@@ -40,7 +41,7 @@ reach the datastore. On Kubernetes, it is also 1 if pods cannot have secondary n
 		Args:    cobra.ExactArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			var v statusView
-			info, err := a.ledger().Info(cmd.Context())
+			info, err := client.Host().Info(cmd.Context())
 			if err != nil {
 				return err
 			}

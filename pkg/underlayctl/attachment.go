@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/underlay-cni/underlay/ipam"
+	"github.com/underlay-cni/underlay/ipam/client"
 	"github.com/underlay-cni/underlay/ipam/ledger"
 	"github.com/underlay-cni/underlay/pkg/netns"
 	"github.com/underlay-cni/underlay/pkg/rtnl"
@@ -27,7 +28,7 @@ func (a *app) attachmentList() *cobra.Command {
 		Example: "  underlayctl attachment list --network lan",
 		Args:    cobra.ExactArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			records, err := a.ledger().Attachments(cmd.Context(), network)
+			records, err := client.Host().Attachments(cmd.Context(), network)
 			if err != nil {
 				return err
 			}
@@ -86,7 +87,7 @@ func (a *app) attachmentShow() *cobra.Command {
 			var views []attachmentView
 			for _, r := range records {
 				v := attachmentView{AttachmentRecord: r}
-				if _, v.Records, _, err = a.ledger().Attachment(cmd.Context(), r.Attachment); err != nil {
+				if _, v.Records, _, err = client.Host().Attachment(cmd.Context(), r.Attachment); err != nil {
 					return err
 				}
 				v.Link, err = readLink(r)
@@ -223,7 +224,7 @@ func matchesID(id, text string) int {
 // attachmentsOf returns the attachments of the container that has the owner id, or that matchesID prefers; it is an error if there are
 // several. ifName, unless empty, is the only interface.
 func (a *app) attachmentsOf(cmd *cobra.Command, id, ifName string) ([]ipam.AttachmentRecord, error) {
-	records, err := a.ledger().Attachments(cmd.Context(), "")
+	records, err := client.Host().Attachments(cmd.Context(), "")
 	if err != nil {
 		return nil, err
 	}

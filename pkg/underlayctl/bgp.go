@@ -12,6 +12,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/underlay-cni/underlay/ipam/client"
 	"github.com/underlay-cni/underlay/pkg/agent/api"
 )
 
@@ -87,7 +88,7 @@ The node stays drained until --undo, even after a restart of the agent or the ho
 			if err != nil {
 				return err
 			}
-			a.ledger().Notify()
+			client.Host().Notify()
 			client := a.agent()
 			defer client.Close()
 			keep := settings.GracefulRestart

@@ -83,8 +83,6 @@ type pluginConf struct {
 	Flag         string          `json:"flag,omitempty"`
 	HostAccess   bool            `json:"hostAccess,omitempty"`
 	Guard        bool            `json:"guard,omitempty"`
-	DataDir      string          `json:"dataDir,omitempty"`
-	RunDir       string          `json:"runDir,omitempty"`
 	Capabilities map[string]bool `json:"capabilities"`
 	IPAM         ipamConf        `json:"ipam"`
 }
@@ -124,7 +122,6 @@ runtime support; with containerd 2, set it to 1.1.0 for STATUS.`,
 			"    --range-start 192.0.2.100 --range-end 192.0.2.199",
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			p.DataDir, p.RunDir = a.dataDir, a.runDir
 			if p.Type == "" {
 				p.Type = "macvlan"
 				if isWiFi(p.Master) {

@@ -36,8 +36,8 @@ func (a *app) guardProblems(ctx context.Context) (problems []string, err error) 
 	if !guard.HasFence() {
 		problems = append(problems, guard.NoFence)
 	}
-	g, err := guard.Open(ctx, a.ledger().RunDir())
-	if errors.Is(err, guard.ErrNotLoaded) { // the containers are those of another ledger
+	g, err := guard.Open(ctx, ipam.RunDir())
+	if errors.Is(err, guard.ErrNotLoaded) { // the pins were deleted; the next ADD restores them
 		return problems, nil
 	}
 	if err != nil {
@@ -92,7 +92,7 @@ func (a *app) guardShow() *cobra.Command {
 				return err
 			}
 			defer h.Close()
-			g, err := guard.Open(cmd.Context(), a.ledger().RunDir())
+			g, err := guard.Open(cmd.Context(), ipam.RunDir())
 			if errors.Is(err, guard.ErrNotLoaded) {
 				return errors.New("no container of this host has guard")
 			}

@@ -12,6 +12,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/underlay-cni/underlay/ipam"
+	"github.com/underlay-cni/underlay/ipam/client"
 	"github.com/underlay-cni/underlay/ipam/ledger"
 	"github.com/underlay-cni/underlay/pkg/netns"
 	"github.com/underlay-cni/underlay/pkg/rtnl"
@@ -111,7 +112,7 @@ func (a *app) importCommand(c *cobra.Command, read func(cmd *cobra.Command, netw
 			return err
 		}
 		if !dryRun {
-			l := a.ledger()
+			l := client.Host()
 			if err := l.Import(cmd.Context(), v.Imported); err != nil {
 				return err
 			}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/block"
+	"github.com/underlay-cni/underlay/ipam/client"
 	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/pkg/agent/blocks"
 )
@@ -197,7 +198,7 @@ other nodes would have its blocks by now.`,
 			if a.confErr != nil {
 				return a.confErr
 			}
-			l := a.ledger()
+			l := client.Host()
 			n, err := blocks.StartOffline(cmd.Context(), l.Ledger, a.conf.StateFile(), a.conf.Node)
 			if err != nil {
 				return err

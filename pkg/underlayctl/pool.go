@@ -14,6 +14,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/underlay-cni/underlay/ipam"
+	"github.com/underlay-cni/underlay/ipam/client"
 	"github.com/underlay-cni/underlay/ipam/datastore"
 )
 
@@ -38,7 +39,7 @@ type rangeSetView struct {
 
 // poolViews returns the pools of network configurations, and those of the cluster. If the datastore cannot be read, it prints a warning.
 func (a *app) poolViews(cmd *cobra.Command) (views []poolView, err error) {
-	l := a.ledger()
+	l := client.Host()
 	known, err := l.Pools(cmd.Context())
 	if err != nil {
 		return nil, err

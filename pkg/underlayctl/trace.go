@@ -14,6 +14,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/underlay-cni/underlay/ipam"
+	"github.com/underlay-cni/underlay/ipam/client"
 	"github.com/underlay-cni/underlay/ipam/ledger"
 	"github.com/underlay-cni/underlay/pkg/agent/api"
 	"github.com/underlay-cni/underlay/pkg/link"
@@ -182,7 +183,7 @@ func (a *app) readEnd(cmd *cobra.Command, h *rtnl.Handle, e *traceEnd, other tra
 	}
 	if found && v.State == ipam.Allocated {
 		e.record = &v.AddressRecord
-		at, _, _, err := a.ledger().Attachment(cmd.Context(), v.Attachment)
+		at, _, _, err := client.Host().Attachment(cmd.Context(), v.Attachment)
 		if err != nil {
 			return err
 		}

@@ -12,6 +12,7 @@ import (
 	"github.com/spf13/cobra"
 	"golang.org/x/sys/unix"
 
+	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/pkg/agent/api"
 	"github.com/underlay-cni/underlay/pkg/guard"
 	"github.com/underlay-cni/underlay/pkg/link"
@@ -88,7 +89,7 @@ func (p tracePort) matches(r guard.Rule) bool {
 
 // readGuard reads how the programs of package guard connect the two ends, and which policies apply between them.
 func (a *app) readGuard(cmd *cobra.Command, h *rtnl.Handle, f *traceFacts) error {
-	g, err := guard.Open(cmd.Context(), a.ledger().RunDir())
+	g, err := guard.Open(cmd.Context(), ipam.RunDir())
 	if errors.Is(err, guard.ErrNotLoaded) {
 		return nil
 	}

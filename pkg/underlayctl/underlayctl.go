@@ -17,7 +17,7 @@ import (
 	"github.com/spf13/cobra"
 	"golang.org/x/sys/unix"
 
-	"github.com/underlay-cni/underlay/ipam/client"
+	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/pkg/agent/api"
 	"github.com/underlay-cni/underlay/pkg/agent/config"
@@ -68,8 +68,8 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 
 // app is what the commands share.
 type app struct {
-	dataDir, runDir, config string
-	output                  outputFormat
+	config string
+	output outputFormat
 	// conf is the configuration of the agent, and confErr says why it could not be read.
 	conf    config.Config
 	confErr error
@@ -86,8 +86,6 @@ func (a *app) root() *cobra.Command {
 	root.SetUsageTemplate(usageTemplate)
 	flags := root.PersistentFlags()
 	flags.StringVar(&a.config, "config", config.DefaultFile, "configuration `file` of the agent, which names the datastore")
-	flags.StringVar(&a.runDir, "run-dir", "", "runtime state `directory` (tmpfs) with the ledger (default: that of the agent)")
-	flags.StringVar(&a.dataDir, "data-dir", "", "`directory` of the audit log, if networks with this --run-dir set dataDir")
 	flags.VarP(&a.output, "output", "o", "print a table or json")
 	a.markBegin(root)
 	return root
@@ -97,9 +95,6 @@ func (a *app) root() *cobra.Command {
 func (a *app) markBegin(c *cobra.Command) {
 	if run := c.RunE; run != nil {
 		c.RunE = func(cmd *cobra.Command, args []string) error {
-			if a.dataDir != "" && a.runDir == "" {
-				return errors.New("--data-dir needs --run-dir")
-			}
 			a.began = true
 			if err := a.readConfig(); err != nil && !cmd.HasSubCommands() && cmd.Name() != "version" {
 				return err
@@ -118,26 +113,18 @@ func (a *app) markBegin(c *cobra.Command) {
 	}
 }
 
-// readConfig reads the configuration of the agent, which says where the ledger is. Without it, commands that do not need the datastore use
-// the default ledger: there may be no agent, or the user may not be root.
+// readConfig reads the configuration of the agent. Commands that do not need the datastore work without it: there may be
+// no agent, or the user may not be root.
 func (a *app) readConfig() error {
 	a.conf, a.confErr = config.Read(a.config)
-	if a.runDir != "" || errors.Is(a.confErr, fs.ErrNotExist) || errors.Is(a.confErr, fs.ErrPermission) {
+	if errors.Is(a.confErr, fs.ErrNotExist) || errors.Is(a.confErr, fs.ErrPermission) {
 		return nil
 	}
 	return a.confErr
 }
 
-// ledger returns a client of the ledger: that of the flags, or that of the agent.
-func (a *app) ledger() *client.Client {
-	if a.runDir == "" {
-		return client.New(a.conf.RunDir, a.conf.DataDir)
-	}
-	return client.New(a.runDir, a.dataDir)
-}
-
 // agent returns a client of this node's agent; close it.
-func (a *app) agent() *api.Client { return api.NewClient(a.ledger().RunDir()) }
+func (a *app) agent() *api.Client { return api.NewClient(ipam.RunDir()) }
 
 // errNoDatastore is returned on a host without a datastore.
 var errNoDatastore = errors.New("this host has no datastore")

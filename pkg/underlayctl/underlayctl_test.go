@@ -33,7 +33,7 @@ func TestMain(m *testing.M) {
 		// The scripts omit the paths of the files.
 		"underlayctl": func() {
 			if dir := os.Getenv("STATE"); dir != "" {
-				os.Args = append(os.Args, "--data-dir="+dir, "--run-dir="+dir+"/run", "--config="+dir+"/underlayd.json")
+				os.Args = append(os.Args, "--config="+dir+"/underlayd.json")
 			}
 			os.Exit(Main())
 		},
@@ -50,6 +50,8 @@ func TestScripts(t *testing.T) {
 		Setup: func(env *testscript.Env) error {
 			dir := filepath.Join(env.WorkDir, "state")
 			env.Setenv("STATE", dir)
+			env.Setenv(ipam.RunDirEnv, dir+"/run")
+			env.Setenv(ipam.DataDirEnv, dir)
 			if err := os.Mkdir(dir, 0o700); err != nil {
 				return err
 			}
@@ -255,8 +257,9 @@ func fill(dir string) error {
 
 // TestAddressInPools: if two pools have an address, commands need --pool, and use the one that it names.
 func TestAddressInPools(t *testing.T) {
-	t.Parallel()
 	dir := filepath.Join(t.TempDir(), "run")
+	t.Setenv(ipam.RunDirEnv, dir)
+	t.Setenv(ipam.DataDirEnv, t.TempDir())
 	l := ledger.New(ledger.Options{RunDir: dir, AuditLog: dir + ".jsonl", Discover: func() ([]ipam.DiscoveredAttachment, error) { return nil, nil }})
 	for _, name := range []string{"a", "b"} {
 		c, err := ipam.Load([]byte(`{"subnet":"192.0.2.0/24"}`), name, nil)
@@ -274,7 +277,7 @@ func TestAddressInPools(t *testing.T) {
 	}
 	underlayctl := func(args ...string) (status int, stdout, stderr string) {
 		var out, errs strings.Builder
-		status = run(t.Context(), append([]string{"--run-dir", dir}, args...), &out, &errs)
+		status = run(t.Context(), args, &out, &errs)
 		return status, out.String(), errs.String()
 	}
 	for _, args := range [][]string{{"address", "show", "192.0.2.2"}, {"address", "release", "192.0.2.2"}, {"trace", "192.0.2.2", "192.0.2.3"}} {

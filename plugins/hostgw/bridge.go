@@ -8,6 +8,7 @@ import (
 	"os"
 	"slices"
 
+	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/pkg/attachment"
 	"github.com/underlay-cni/underlay/pkg/cni"
 	"github.com/underlay-cni/underlay/pkg/fault"
@@ -19,7 +20,7 @@ import (
 // connectToBridge makes the host's end of a veth pair a port of the bridge. The bridge is
 // created for its first port and deleted with its last one, under its lock.
 func (c *config) connectToBridge(ctx context.Context, h *rtnl.Handle, e attachment.VethAttachment) error {
-	unlock, err := fileutil.LockParent(ctx, attachment.Client(&c.Config).RunDir(), c.Bridge)
+	unlock, err := fileutil.LockParent(ctx, ipam.RunDir(), c.Bridge)
 	if err != nil {
 		return err
 	}
@@ -100,7 +101,7 @@ func (c *config) deleteBridges(ctx context.Context, h *rtnl.Handle) {
 	}
 	names, err := link.UnusedBridges(h)
 	for _, name := range names {
-		unlock, lerr := fileutil.LockParent(ctx, attachment.Client(&c.Config).RunDir(), name)
+		unlock, lerr := fileutil.LockParent(ctx, ipam.RunDir(), name)
 		if lerr == nil {
 			lerr = link.DeleteBridge(h, name)
 			unlock()

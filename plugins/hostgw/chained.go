@@ -8,6 +8,7 @@ import (
 	current "github.com/containernetworking/cni/pkg/types/100"
 
 	"github.com/underlay-cni/underlay/ipam"
+	"github.com/underlay-cni/underlay/ipam/client"
 	"github.com/underlay-cni/underlay/pkg/attachment"
 	"github.com/underlay-cni/underlay/pkg/cni"
 	"github.com/underlay-cni/underlay/pkg/link"
@@ -92,7 +93,7 @@ func (c *config) addChained(ctx context.Context, req *cni.Request) (prev *curren
 	if err := c.forwardChained(prev, addrs); err != nil {
 		return nil, err
 	}
-	_, err = attachment.Client(&c.Config).WaitNetwork(ctx, c.Network, c.IPMasq)
+	_, err = client.Host().WaitNetwork(ctx, c.Network, c.IPMasq)
 	return prev, err
 }
 

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"fmt"
 	"strings"
 	"testing"
 
@@ -67,8 +66,8 @@ func TestNetwork(t *testing.T) {
 
 // TestUnreadableLinks: DEL releases the address although the kernel's list of links cannot be read, which may happen while many links change.
 func TestUnreadableLinks(t *testing.T) {
-	t.Parallel()
-	c, err := parse(fmt.Appendf(nil, `{"name":"n","bridge":"ul0","runDir":%q,"ipam":{"type":"underlay","subnet":"10.5.0.0/16"}}`, t.TempDir()))
+	t.Setenv(ipam.RunDirEnv, t.TempDir())
+	c, err := parse([]byte(`{"name":"n","bridge":"ul0","ipam":{"type":"underlay","subnet":"10.5.0.0/16"}}`))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -7,14 +7,14 @@ import (
 	"os"
 
 	"github.com/underlay-cni/underlay/ipam"
-	"github.com/underlay-cni/underlay/pkg/attachment"
+	"github.com/underlay-cni/underlay/ipam/client"
 	"github.com/underlay-cni/underlay/pkg/cni"
 	"github.com/underlay-cni/underlay/pkg/nftables"
 )
 
 // enableMasquerade masquerades the subnets of the addresses.
 func (c *config) enableMasquerade(ctx context.Context, addrs []ipam.Address) error {
-	_, err := nftables.Masquerade(ctx, attachment.Client(&c.Config).RunDir(), func() (subnets []netip.Prefix, err error) {
+	_, err := nftables.Masquerade(ctx, ipam.RunDir(), func() (subnets []netip.Prefix, err error) {
 		for _, a := range addrs {
 			subnets = append(subnets, a.Prefix.Masked())
 		}
@@ -28,7 +28,7 @@ func (c *config) enableMasquerade(ctx context.Context, addrs []ipam.Address) err
 
 // disableMasquerade disables masquerading of subnets without other containers.
 func (c *config) disableMasquerade(ctx context.Context, id ipam.AttachmentID) {
-	l := attachment.Client(&c.Config)
+	l := client.Host()
 	err := nftables.Unmasquerade(ctx, l.RunDir(), func() (inUse []netip.Addr, err error) {
 		records, err := l.Addresses(ctx)
 		for _, r := range records {

@@ -47,26 +47,23 @@ const (
 // config is a network configuration of type networks.
 type config struct {
 	cni.NetConf
-	// RunDir has the socket of the agent, DataDir the records of pods.
-	RunDir  string `json:"runDir"`
-	DataDir string `json:"dataDir"`
 	// Disabled: no agent runs any more. ADD attaches nothing, DEL detaches what was attached before.
 	Disabled bool `json:"disabled"`
 }
 
 func load(stdin []byte) (*config, error) {
-	c := &config{RunDir: ipam.DefaultRunDir, DataDir: api.DefaultPodsDir}
+	c := &config{}
 	return c, cni.Decode(stdin, c)
 }
 
 // record returns the path of the file with the networks of a container. It is kept over a reboot, as the files of other plugins are.
 func (c *config) record(containerID string) string {
-	return filepath.Join(c.DataDir, containerID+".json")
+	return filepath.Join(api.PodsDir(), containerID+".json")
 }
 
-// runtime executes the plugins of other networks. libcni keeps their results in DataDir.
+// runtime executes the plugins of other networks. libcni keeps their results beside the records.
 func (c *config) runtime(req *cni.Request) *libcni.CNIConfig {
-	return libcni.NewCNIConfigWithCacheDir(filepath.SplitList(req.Path), c.DataDir, nil)
+	return libcni.NewCNIConfigWithCacheDir(filepath.SplitList(req.Path), api.PodsDir(), nil)
 }
 
 func add(ctx context.Context, req *cni.Request, c *config) (*current.Result, error) {
@@ -91,7 +88,7 @@ func add(ctx context.Context, req *cni.Request, c *config) (*current.Result, err
 		return first, nil
 	}
 	args := runtimeArgs()
-	networks, err := ask(ctx, c.RunDir, req.Args.Owner, uidOf(args))
+	networks, err := ask(ctx, req.Args.Owner, uidOf(args))
 	if err != nil || len(networks) == 0 {
 		return first, err
 	}
@@ -125,10 +122,10 @@ func add(ctx context.Context, req *cni.Request, c *config) (*current.Result, err
 }
 
 // ask asks the agent for the networks of a pod.
-func ask(ctx context.Context, runDir, pod, uid string) ([]api.PodNetwork, error) {
+func ask(ctx context.Context, pod, uid string) ([]api.PodNetwork, error) {
 	ctx, cancel := context.WithTimeout(ctx, agentTimeout)
 	defer cancel()
-	agent := api.NewClient(runDir)
+	agent := api.NewClient(ipam.RunDir())
 	defer agent.Close()
 	for {
 		networks, err := agent.PodNetworks(ctx, pod, uid)
@@ -263,7 +260,7 @@ func (c *config) write(p api.PodAttachments) error {
 	if err != nil {
 		return err
 	}
-	if err := os.MkdirAll(c.DataDir, 0o700); err != nil {
+	if err := os.MkdirAll(api.PodsDir(), 0o700); err != nil {
 		return err
 	}
 	return fileutil.WriteFile(c.record(p.ContainerID), text, 0o600)

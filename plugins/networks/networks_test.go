@@ -14,6 +14,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
+	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/pkg/agent/api"
 	"github.com/underlay-cni/underlay/pkg/cni"
 	"github.com/underlay-cni/underlay/pkg/testutil"
@@ -28,6 +29,12 @@ echo "$CNI_COMMAND $CNI_IFNAME" >>"$(dirname "$0")/calls"
 [ "$CNI_IFNAME" != bad ] || { echo '{"cniVersion": "1.0.0", "code": 100, "msg": "no link"}'; exit 1; }
 echo '{"cniVersion": "1.0.0"}'
 `
+
+// useDir puts the socket of the agent and the folder pods into dir.
+func useDir(t *testing.T, dir string) {
+	t.Setenv(ipam.RunDirEnv, dir)
+	t.Setenv(ipam.DataDirEnv, dir)
+}
 
 // TestAdd: an ADD attaches to the networks that the agent names, and removes all of them if one fails. DEL detaches the last one first, also if the
 // record is damaged.
@@ -68,8 +75,9 @@ func TestAdd(t *testing.T) {
 		go agent.Serve(socket)
 		defer agent.Close()
 
-		req := &cni.Request{ContainerID: "c1", Netns: "/none", IfName: "eth0", Path: dir, Args: cni.Args{Owner: "default/web"}, Stdin: fmt.Appendf(nil,
-			`{"cniVersion": "1.0.0", "name": "pods", "type": "networks", "runDir": %q, "dataDir": %q, "prevResult": {"cniVersion": "1.0.0"}}`, dir, dir+"/pods")}
+		useDir(t, dir)
+		req := &cni.Request{ContainerID: "c1", Netns: "/none", IfName: "eth0", Path: dir, Args: cni.Args{Owner: "default/web"}, Stdin: []byte(
+			`{"cniVersion": "1.0.0", "name": "pods", "type": "networks", "prevResult": {"cniVersion": "1.0.0"}}`)}
 		conf, err := load(req.Stdin)
 		if err != nil {
 			t.Fatal(err)
@@ -102,7 +110,8 @@ func TestCheck(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(dir, "fake"), []byte("#!/bin/sh\nexit 1"), 0o755); err != nil {
 		t.Fatal(err)
 	}
-	c := &config{DataDir: filepath.Join(dir, "pods")}
+	useDir(t, dir)
+	c := &config{}
 	network := api.PodNetwork{Name: "default/lan", IfName: "net1", Config: json.RawMessage(`{"cniVersion": "1.0.0", "name": "lan", "plugins": [{"type": "fake"}]}`)}
 	if err := c.write(api.PodAttachments{ContainerID: "c1", Secondary: []api.PodAttachment{{PodNetwork: network}}}); err != nil {
 		t.Fatal(err)
@@ -114,10 +123,9 @@ func TestCheck(t *testing.T) {
 
 // TestNoNetworks: a pod without the annotation needs no agent. One with that of Multus for the primary network does, and the agent refuses it.
 func TestNoNetworks(t *testing.T) {
-	t.Parallel()
-	dir := t.TempDir()
-	conf, err := load(fmt.Appendf(nil, `{"cniVersion": "1.0.0", "name": "pods", "type": "networks", "runDir": %q, "dataDir": %[1]q,
-		"prevResult": {"cniVersion": "1.0.0"}, "runtimeConfig": {"io.kubernetes.cri.pod-annotations": {"kubernetes.io/config.source": "api"}}}`, dir))
+	useDir(t, t.TempDir())
+	conf, err := load([]byte(`{"cniVersion": "1.0.0", "name": "pods", "type": "networks",
+		"prevResult": {"cniVersion": "1.0.0"}, "runtimeConfig": {"io.kubernetes.cri.pod-annotations": {"kubernetes.io/config.source": "api"}}}`))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -154,8 +162,8 @@ func TestDisabled(t *testing.T) {
 
 // TestStatus: the node stays ready while the agent restarts.
 func TestStatus(t *testing.T) {
-	t.Parallel()
-	if err := status(t.Context(), &cni.Request{}, &config{RunDir: t.TempDir()}); err != nil {
+	useDir(t, t.TempDir())
+	if err := status(t.Context(), &cni.Request{}, &config{}); err != nil {
 		t.Error(err)
 	}
 }
@@ -169,7 +177,8 @@ func TestGC(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	c := &config{DataDir: filepath.Join(dir, "pods")}
+	useDir(t, dir)
+	c := &config{}
 	for _, r := range []struct{ id, first, ifName string }{
 		{"valid", "pods", "net1"}, {"invalid", "pods", "net2"}, {"before", "old-name", "net3"}, {"deleted", "pods", "both"},
 	} {
@@ -182,8 +191,8 @@ func TestGC(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	conf, err := load(fmt.Appendf(nil,
-		`{"cniVersion": "1.1.0", "name": "pods", "type": "networks", "dataDir": %q, "cni.dev/valid-attachments": [{"containerID": "valid", "ifname": "eth0"}]}`, c.DataDir))
+	conf, err := load([]byte(
+		`{"cniVersion": "1.1.0", "name": "pods", "type": "networks", "cni.dev/valid-attachments": [{"containerID": "valid", "ifname": "eth0"}]}`))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -29,17 +29,10 @@ func attachmentOf(req *cni.Request, conf *cni.NetConf) ipam.AttachmentID {
 	return ipam.AttachmentID{Network: conf.Name, ContainerID: req.ContainerID, IfName: req.IfName}
 }
 
-func clientOf(conf *cni.NetConf) *client.Client {
-	return client.New(client.Dirs(conf.DataDir, conf.RunDir, conf.IPAM))
-}
-
 // loadIPAM reads the ipam object.
 func loadIPAM(conf *cni.NetConf) (ipam.Config, error) {
 	if t, err := conf.IPAMType(); err != nil || t == "" {
 		return ipam.Config{}, cni.ConfigErrorf("ipam.type: is missing")
-	}
-	if err := clientOf(conf).ValidateDirs(); err != nil {
-		return ipam.Config{}, err
 	}
 	return ipam.Load(conf.IPAM, conf.Name, conf.RuntimeConfig.IPRanges)
 }
@@ -57,7 +50,7 @@ func add(ctx context.Context, req *cni.Request, conf *cni.NetConf) (*current.Res
 	if err != nil {
 		return nil, err
 	}
-	c := clientOf(conf)
+	c := client.Host()
 	if cfg.PoolAnnotation && req.Args.Owner != "" {
 		choice, err := c.ChoosePool(ctx, req.Args.Owner, req.Args.PodUID, cfg.ClusterPool)
 		if err != nil {
@@ -78,7 +71,7 @@ func add(ctx context.Context, req *cni.Request, conf *cni.NetConf) (*current.Res
 }
 
 func del(ctx context.Context, req *cni.Request, conf *cni.NetConf) error {
-	_, err := clientOf(conf).Release(ctx, ipam.ReleaseRequest{Attachment: attachmentOf(req, conf)}, nil)
+	_, err := client.Host().Release(ctx, ipam.ReleaseRequest{Attachment: attachmentOf(req, conf)}, nil)
 	return err
 }
 
@@ -95,7 +88,7 @@ func check(ctx context.Context, req *cni.Request, conf *cni.NetConf) error {
 			}
 		}
 	}
-	return clientOf(conf).Check(ctx, attachmentOf(req, conf), want)
+	return client.Host().Check(ctx, attachmentOf(req, conf), want)
 }
 
 func gc(ctx context.Context, req *cni.Request, conf *cni.NetConf) error {
@@ -103,7 +96,7 @@ func gc(ctx context.Context, req *cni.Request, conf *cni.NetConf) error {
 	if err != nil {
 		return err
 	}
-	c := clientOf(conf)
+	c := client.Host()
 	return c.Collect(ctx, conf.Name, client.Runtime(req.Path), valid.Has, func(r ipam.ReleaseRequest) error {
 		_, err := c.Release(ctx, r, nil)
 		return err
@@ -115,7 +108,7 @@ func status(ctx context.Context, _ *cni.Request, conf *cni.NetConf) error {
 	if err != nil {
 		return err
 	}
-	if err := clientOf(conf).Status(ctx, cfg); err != nil {
+	if err := client.Host().Status(ctx, cfg); err != nil {
 		return cni.Errorf(cni.CodeNotAvailable, "%w", err)
 	}
 	return nil

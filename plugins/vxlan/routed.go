@@ -30,7 +30,7 @@ func (c *config) addRouted(ctx context.Context, req *cni.Request) (prev *current
 	if err := c.checkInterface(prev, req); err != nil {
 		return nil, err
 	}
-	n, err := attachment.Client(&c.Config).WaitNetwork(ctx, c.network(), false)
+	n, err := client.Host().WaitNetwork(ctx, c.network(), false)
 	if err != nil {
 		return nil, err
 	}
@@ -178,7 +178,7 @@ func lowerRoutes(h *rtnl.Handle, index, mtu int) error {
 
 // routedStatus reports with code 50 why an ADD would fail.
 func (c *config) routedStatus(ctx context.Context, _ *cni.Request) error {
-	n, err := attachment.Client(&c.Config).WaitNetwork(ctx, c.network(), false)
+	n, err := client.Host().WaitNetwork(ctx, c.network(), false)
 	if err == nil {
 		_, err = c.routedMTU(n)
 	}

@@ -9,6 +9,7 @@ import (
 	"github.com/containernetworking/cni/pkg/version"
 
 	"github.com/underlay-cni/underlay/ipam"
+	"github.com/underlay-cni/underlay/ipam/client"
 	"github.com/underlay-cni/underlay/pkg/attachment"
 	"github.com/underlay-cni/underlay/pkg/cni"
 	"github.com/underlay-cni/underlay/pkg/fault"
@@ -29,7 +30,7 @@ func (c *config) addSegment(ctx context.Context, req *cni.Request) (res *current
 		return nil, cni.ConfigErrorf("cniVersion: results of %q have no interfaces, and the next plugin needs that of the segment; use 0.3.0 or later", c.CNIVersion)
 	}
 	if c.VNI == 0 {
-		if _, err := attachment.Client(&c.Config).WaitNetwork(ctx, c.Name, false); err != nil {
+		if _, err := client.Host().WaitNetwork(ctx, c.Name, false); err != nil {
 			return nil, err
 		}
 	}
@@ -72,7 +73,7 @@ func (c *config) segment() (ipam.Segment, error) {
 	if c.VNI != 0 {
 		return ipam.Segment{VNI: c.VNI, Port: cmp.Or(c.Port, ipam.DefaultVXLANPort)}, nil
 	}
-	networks, err := attachment.Client(&c.Config).Networks()
+	networks, err := client.Host().Networks()
 	if err != nil {
 		return ipam.Segment{}, err
 	}
@@ -174,7 +175,7 @@ func (c *config) createSegment(ctx context.Context, h *rtnl.Handle, id ipam.Segm
 	if err != nil {
 		return err
 	}
-	users, err := attachment.Client(&c.Config).SegmentUsers(ctx, id.VNI, 2) // this one, and another if there is any
+	users, err := client.Host().SegmentUsers(ctx, id.VNI, 2) // this one, and another if there is any
 	if err != nil {
 		return err
 	}
@@ -208,7 +209,7 @@ func (c *config) createSegment(ctx context.Context, h *rtnl.Handle, id ipam.Segm
 // lockSegment locks the parent, like all that is shared there, and the segment itself, because another process may create the segment on
 // another parent.
 func (c *config) lockSegment(ctx context.Context, parent string, vni int) (unlock func(), err error) {
-	runDir := attachment.Client(&c.Config).RunDir()
+	runDir := ipam.RunDir()
 	unlockParent := func() {}
 	if parent != "" {
 		if unlockParent, err = fileutil.LockParent(ctx, runDir, parent); err != nil {
@@ -234,7 +235,7 @@ func (c *config) deleteSegment(ctx context.Context, r ipam.AttachmentRecord) (un
 	if err != nil {
 		return nil, err
 	}
-	users, err := attachment.Client(&c.Config).SegmentUsers(ctx, vni, 2)
+	users, err := client.Host().SegmentUsers(ctx, vni, 2)
 	if err == nil && !slices.ContainsFunc(users, func(u ipam.AttachmentRecord) bool {
 		// The same attachment may have been added again since r was read.
 		return u.Attachment != r.Attachment || !r.Since.IsZero() && u.Since.After(r.Since)
@@ -251,7 +252,7 @@ func (c *config) deleteSegment(ctx context.Context, r ipam.AttachmentRecord) (un
 
 // deleteUnused deletes the segment of the configuration if the ledger has no user of it.
 func (c *config) deleteUnused(ctx context.Context) error {
-	if c.Mode != modeSegment || attachment.Client(&c.Config).ValidateDirs() != nil {
+	if c.Mode != modeSegment {
 		return nil
 	}
 	id, err := c.segment()

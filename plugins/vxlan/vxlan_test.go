@@ -24,7 +24,7 @@ func TestParse(t *testing.T) {
 	segment := func(more string) string { return in("segment", `"vni":5001`+more) }
 	tests := []struct{ name, conf, want string }{
 		{"segment", segment(""), ""},
-		{"segment with all", segment(`,"master":"eth1","port":4789,"mtu":1400,"dataDir":"/d","runDir":"/r"`), ""},
+		{"segment with all", segment(`,"master":"eth1","port":4789,"mtu":1400`), ""},
 		{"highest VNI", in("segment", `"vni":16777215`), ""},
 		{"routed", in("routed", ""), ""},
 		{"routed with all", in("routed", `"network":"pods","vni":1,"port":8472,"mtu":1400`), ""},

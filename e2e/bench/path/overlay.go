@@ -63,7 +63,7 @@ func (b *bed) clustered(ctx context.Context, cfg Config, h *lab.Host, i int) err
 		datastore = object{"embedded": object{"dataDir": h.DataDir + "-etcd", "listen": address(0).String() + ":2379"}}
 	}
 	err := b.agent(ctx, cfg, h, object{
-		"node": h.Name, "dataDir": h.DataDir, "runDir": h.RunDir, "datastore": datastore,
+		"node": h.Name, "datastore": datastore,
 		"interfaces": object{"lan": object{"name": lab.Parent}},
 	})
 	if err != nil {
@@ -114,7 +114,7 @@ func (b *bed) agent(ctx context.Context, cfg Config, h *lab.Host, conf object) e
 	}
 	var log bytes.Buffer
 	cmd := exec.Command(filepath.Join(cfg.Bin, "underlayd"), "--config", file)
-	cmd.Stderr = &log
+	cmd.Env, cmd.Stderr = append(os.Environ(), h.DirEnv()...), &log
 	if err := h.Do(cmd.Start); err != nil {
 		return err
 	}

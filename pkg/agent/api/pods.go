@@ -3,10 +3,13 @@ package api
 import (
 	"encoding/json"
 	"net/netip"
+	"path/filepath"
+
+	"github.com/underlay-cni/underlay/ipam"
 )
 
-// DefaultPodsDir has the records of the plugin underlay-networks.
-const DefaultPodsDir = "/var/lib/underlay/pods"
+// PodsDir returns the directory with the records of the plugin underlay-networks.
+func PodsDir() string { return filepath.Join(ipam.DataDir(), "pods") }
 
 // DefaultNetworkAnnotation chooses the primary network of a pod. Only Multus supports it.
 const DefaultNetworkAnnotation = "v1.multus-cni.io/default-network"
@@ -33,7 +36,7 @@ type PodAttachment struct {
 	Result json.RawMessage `json:"result,omitempty"`
 }
 
-// PodAttachments is what the plugin underlay-networks records of a container, in DefaultPodsDir.
+// PodAttachments is what the plugin underlay-networks records of a container, in PodsDir.
 type PodAttachments struct {
 	// Pod is namespace/name.
 	Pod         string `json:"pod"`

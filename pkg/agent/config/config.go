@@ -14,7 +14,6 @@ import (
 	"strings"
 
 	"github.com/underlay-cni/underlay/ipam"
-	"github.com/underlay-cni/underlay/ipam/client"
 	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/pkg/agent/blocks"
 )
@@ -27,7 +26,7 @@ type Config struct {
 	// Node is the ID of this node, and Hostname its label for people.
 	Node     datastore.NodeID
 	Hostname string
-	// RunDir has the ledger and the sockets, and DataDir what outlives a boot.
+	// RunDir and DataDir are ipam.RunDir and ipam.DataDir; the file has no keys for them.
 	RunDir, DataDir string
 	// APIGroup may use the API beside root; "" is none. APIListen is an address with a port where it is served over TLS; "" is none.
 	APIGroup  string
@@ -58,8 +57,6 @@ type Config struct {
 // document is underlayd.json.
 type document struct {
 	Node            string                     `json:"node"`
-	DataDir         string                     `json:"dataDir"`
-	RunDir          string                     `json:"runDir"`
 	API             json.RawMessage            `json:"api"`
 	MetricsListen   string                     `json:"metricsListen"`
 	Datastore       json.RawMessage            `json:"datastore"`
@@ -95,7 +92,7 @@ func load(text []byte, dir string) (c Config, err error) {
 		return c, err
 	}
 	c = Config{Containerd: d.Containerd, AcceptForwarded: d.AcceptForwarded, CNIConfDir: d.CNIConfDir,
-		PrimaryNetwork: d.PrimaryNetwork, Dir: dir}
+		PrimaryNetwork: d.PrimaryNetwork, Dir: dir, RunDir: ipam.RunDir(), DataDir: ipam.DataDir()}
 	if c.Hostname, err = os.Hostname(); err != nil {
 		return c, err
 	}
@@ -122,15 +119,8 @@ func load(text []byte, dir string) (c Config, err error) {
 	if c.Containerd != "" && !filepath.IsAbs(c.Containerd) {
 		return c, ipam.FieldErrorf("containerd", "%q is not an absolute path", c.Containerd)
 	}
-	if err := c.setNode(d.Node); err != nil {
-		return c, err
-	}
-	if d.DataDir != "" && d.RunDir == "" {
-		return c, ipam.FieldErrorf("dataDir", "needs runDir; set both, also in the configurations of the networks")
-	}
-	l := client.New(d.RunDir, d.DataDir)
-	c.RunDir, c.DataDir = l.RunDir(), l.DataDir()
-	return c, l.ValidateDirs()
+	err = c.setNode(d.Node)
+	return c, err
 }
 
 // setNode sets the ID: the configured one; else the hostname without a datastore, the name of the Node on Kubernetes, or the ID of the

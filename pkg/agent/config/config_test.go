@@ -43,8 +43,7 @@ func TestLoad(t *testing.T) {
 		want Config
 	}{
 		{`{}`, with(func(c *Config) { c.Node = datastore.NodeID(host) })},
-		{`{"node":"n1","runDir":"/r","api":{"group":"underlay"}}`, with(func(c *Config) { c.RunDir, c.APIGroup = "/r", "underlay" })},
-		{`{"node":"n1","runDir":"/r","dataDir":"/d"}`, with(func(c *Config) { c.RunDir, c.DataDir = "/r", "/d" })},
+		{`{"node":"n1","api":{"group":"underlay"}}`, with(func(c *Config) { c.APIGroup = "underlay" })},
 		{`{"node":"n1","api":{"listen":"[2001:db8::1]:9141","tls":{"caFile":"ca","certFile":"/c","keyFile":"k"}}}`, with(func(c *Config) {
 			c.APIListen, c.APITLS = netip.MustParseAddrPort("[2001:db8::1]:9141"), TLS{CAFile: "/conf/ca", CertFile: "/c", KeyFile: "/conf/k"}
 		})},
@@ -95,14 +94,13 @@ func TestLoadErrors(t *testing.T) {
 	tests := []struct{ text, want string }{
 		{`{"Node":"n1"}`, `Node: unknown key (value "n1"); did you mean "node"?`},
 		{"{\"api\":\n  {\"grp\":\"x\"}}", `api.grp: unknown key (value "x"); did you mean "group"?`},
-		{"{\n  \"dataDir\": \"/d\",\n}", "(line 3, column 1)"},
+		{"{\n  \"node\": \"n1\",\n}", "(line 3, column 1)"},
 		{`{"metricsListen":":9142"}`, `metricsListen: ":9142" is not an IP address with a port`},
-		{`{"dataDir":7}`, "dataDir: has a number where a string is needed"},
+		{`{"node":7}`, "node: has a number where a string is needed"},
 		{`[]`, "has a list where an object is needed"},
 		{``, "unexpected end of JSON"},
-		{`{"runDir":"/r","dataDir":"d"}`, `dataDir: "d" is not an absolute path`},
-		{`{"dataDir":"/d"}`, "dataDir: needs runDir"},
-		{`{"runDir":"r"}`, `runDir: "r" is not an absolute path`},
+		{`{"dataDir":"/d"}`, "dataDir: unknown key"},
+		{`{"runDir":"/r"}`, "runDir: unknown key"},
 		{`{"node":"a/b"}`, "node: "},
 		{`{"acceptForwarded":true}`, "acceptForwarded: needs datastore"},
 		{`{"networks":["pods"]}`, "networks: unknown key"},
@@ -323,7 +321,7 @@ func TestServerRenewal(t *testing.T) {
 }
 
 func FuzzLoad(f *testing.F) {
-	f.Add(`{"node":"n1","dataDir":"/d","runDir":"/r","api":{"group":"underlay"}}`)
+	f.Add(`{"node":"n1","api":{"group":"underlay"}}`)
 	f.Fuzz(func(t *testing.T, text string) {
 		c, err := load([]byte(text), "/")
 		if err == nil && (c.Node == "" || !filepath.IsAbs(c.DataDir) || !filepath.IsAbs(c.RunDir)) {

@@ -62,7 +62,7 @@ type Config struct {
 	Node string
 	// Namespace has the DaemonSet of the agents; "" if this agent is not part of one.
 	Namespace string
-	// Dir has the records of the plugin; default api.DefaultPodsDir.
+	// Dir has the records of the plugin; default api.PodsDir.
 	Dir string
 	// CNIConfDir has the network configurations of pods, with ownFile; "": the agent writes none.
 	CNIConfDir string
@@ -107,7 +107,7 @@ func New(c Config) (*Task, error) {
 		return nil, fmt.Errorf("kubernetes: %w", err)
 	}
 	if c.Dir == "" {
-		c.Dir = api.DefaultPodsDir
+		c.Dir = api.PodsDir()
 	}
 	return &Task{Config: c, metadata: meta, dynamic: objects,
 		pods:       newMetadataInformer(meta, podResource, fields.OneTermEqualSelector("spec.nodeName", c.Node).String()),

@@ -315,7 +315,7 @@ func TestUplinksOfRouters(t *testing.T) {
 // TestAnnouncedPool: the pools whose blocks are announced to routers follow the networks, but none is withdrawn because of an invalid object.
 func TestAnnouncedPool(t *testing.T) {
 	t.Parallel()
-	l := client.New(t.TempDir(), "")
+	l := client.New(t.TempDir(), t.TempDir())
 	task := &Task{Config: Config{Ledger: l, Cache: datastore.NewCache(datastoretest.NewFake())}, rules: &rules{}}
 	routed := network(datastore.NetworkSpec{Type: datastore.HostGW, ViaRouters: true})
 	routed.PoolUID = "uid"

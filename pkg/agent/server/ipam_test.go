@@ -81,7 +81,7 @@ func (c chooser) ChoosePool(_ context.Context, pod, uid, own string) (client.Cho
 // TestChoosePool: a plugin gets the pool that a pod has chosen, or the reason why it cannot use that.
 func TestChoosePool(t *testing.T) {
 	t.Parallel()
-	l := client.New(t.TempDir(), "")
+	l := client.New(t.TempDir(), t.TempDir())
 	s := NewIPAM(l.RunDir(), slog.New(slog.DiscardHandler))
 	s.SetChooser(chooser(func(pod, uid, own string) (client.Choice, error) {
 		if pod != "ns/a" {
