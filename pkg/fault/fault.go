@@ -2,7 +2,7 @@
 
 // Package fault marks the places between two durable steps where a crash test
 // kills the process, and has a clock and a boot that such a test sets. In an
-// ordinary build Point does nothing, Now is time.Now, Boot the kernel's, and
+// ordinary build Point does nothing, Now is time.Now, Boot the node's, and
 // none costs anything; with the build tag `failpoint`, Point sends the process
 // SIGKILL when the environment asks for it, Now is ahead of the machine's clock
 // or behind it, and Boot is that of a machine that has been started again:
@@ -16,7 +16,7 @@ package fault
 
 import "time"
 
-func bootFile() string { return "/proc/sys/kernel/random/boot_id" }
+func bootFile() string { return nodeBootFile() }
 
 // Point kills the process if UNDERLAY_FAULT selects it. name is unique in the source.
 func Point(string) {}

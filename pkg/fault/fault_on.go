@@ -37,12 +37,12 @@ func Point(name string) {
 	select {} // the signal is on its way
 }
 
-// bootFile returns the file that UNDERLAY_BOOT names, or that of the kernel.
+// bootFile returns the file that UNDERLAY_BOOT names, or that of the node.
 func bootFile() string {
 	if file := os.Getenv("UNDERLAY_BOOT"); file != "" {
 		return file
 	}
-	return "/proc/sys/kernel/random/boot_id"
+	return nodeBootFile()
 }
 
 // Now returns the wall-clock time plus the offset in UNDERLAY_CLOCK, which all processes of a host share.
