@@ -67,8 +67,8 @@ func (m *Node) StartAgent(bin string, env ...string) {
 	if m.Cmd != nil {
 		return
 	}
-	// The agent needs its own hostname, which is the node name.
-	m.Cmd = exec.Command("sh", "-c", `hostname "$0" && exec "$@"`, m.Name, filepath.Join(bin, "underlayd"), "--config", m.ConfFile)
+	// The agent needs its own hostname, which is the node name. It finds no program, as on a node without nft.
+	m.Cmd = exec.Command("sh", "-c", `hostname "$0" && export PATH=/nonexistent && exec "$@"`, m.Name, filepath.Join(bin, "underlayd"), "--config", m.ConfFile)
 	m.Cmd.SysProcAttr = &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWUTS}
 	// Proxies of the environment are not for the datastore. There is none at this address.
 	m.Cmd.Env = slices.Concat(os.Environ(), m.DirEnv(),

@@ -55,7 +55,10 @@ func TestHostgwMasquerade(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			c := e2etest.Attach(t, b.H1, "c1", e2etest.HostgwConf(t, b.H1, e2etest.Keys{"ipMasq": masquerade}))
+			c := &e2etest.Attachment{T: t, CNI: b.H1.CNI(e2etest.Ours), Conf: e2etest.HostgwConf(t, b.H1, e2etest.Keys{"ipMasq": masquerade})}
+			c.CNI.Env = append(c.CNI.Env, "PATH=/nonexistent") // the host has no nft
+			c.Namespace, c.Runtime = e2etest.NewContainer(t, b.H1, "c1")
+			c.Add()
 			if masquerade {
 				e2etest.Reaches(t, c.Station, e2etest.HostStation(t, b.H2))
 			} else {
