@@ -7,6 +7,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"strconv"
 	"strings"
 
 	"golang.org/x/sys/unix"
@@ -86,6 +87,35 @@ func (s *sysctls) hasIPv6() bool {
 
 // SetSysctl sets a key, such as net/ipv6/conf/eth0/accept_ra, in the calling thread's network namespace.
 func SetSysctl(key, value string) error { return procSys().set(key, value) }
+
+// RaiseNeighbourLimits raises the limits of the kernel's ARP and IPv6 neighbour tables, and never lowers one. The host and all its
+// containers share these tables, and new connections fail beyond the default of 1,024 entries. changed are the keys that it has
+// set, as key=value. Only the host's initial network namespace has the keys; in others it does nothing.
+func RaiseNeighbourLimits() (changed []string, err error) {
+	s := procSys()
+	err = s.raiseNeighbourLimits()
+	return s.changed, err
+}
+
+func (s *sysctls) raiseNeighbourLimits() error {
+	var errs []error
+	for _, family := range []string{"ipv4", "ipv6"} {
+		for _, limit := range []struct {
+			name    string
+			entries int
+		}{{"gc_thresh3", 32768}, {"gc_thresh2", 16384}} { // the hard limit, and the soft one
+			key := "net/" + family + "/neigh/default/" + limit.name
+			text, err := s.get(key)
+			if have, _ := strconv.Atoi(text); err == nil && have < limit.entries {
+				err = s.set(key, strconv.Itoa(limit.entries))
+			}
+			if !errors.Is(err, fs.ErrNotExist) {
+				errs = append(errs, err)
+			}
+		}
+	}
+	return errors.Join(errs...)
+}
 
 // EnableForwarding forwards IPv4 packets that come in by an interface and, with six, IPv6
 // packets. changed are the keys that had another value.

@@ -139,3 +139,24 @@ func TestForwardingCommand(t *testing.T) {
 		})
 	}
 }
+
+func TestRaiseNeighbourLimits(t *testing.T) {
+	t.Parallel()
+	const v4, v6 = "net/ipv4/neigh/default/gc_thresh", "net/ipv6/neigh/default/gc_thresh"
+	for name, tt := range map[string]struct{ before, want []string }{
+		"defaults": {
+			[]string{v4 + "1=128", v4 + "2=512", v4 + "3=1024", v6 + "2=512", v6 + "3=1024"},
+			[]string{v4 + "1=128", v4 + "2=16384", v4 + "3=32768", v6 + "2=16384", v6 + "3=32768"},
+		},
+		"a higher limit, and no IPv6":  {[]string{v4 + "2=512", v4 + "3=100000"}, []string{v4 + "2=16384", v4 + "3=100000"}},
+		"a namespace without the keys": {},
+	} {
+		s := newSysctls(t, tt.before...)
+		if err := s.raiseNeighbourLimits(); err != nil {
+			t.Errorf("%s: %v", name, err)
+		}
+		if diff := cmp.Diff(tt.want, s.values(t)); diff != "" {
+			t.Errorf("%s (-want +got):\n%s", name, diff)
+		}
+	}
+}

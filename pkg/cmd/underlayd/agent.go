@@ -37,6 +37,7 @@ import (
 	"github.com/underlay-cni/underlay/pkg/agent/pods"
 	"github.com/underlay-cni/underlay/pkg/agent/routing"
 	"github.com/underlay-cni/underlay/pkg/agent/server"
+	"github.com/underlay-cni/underlay/pkg/link"
 )
 
 // errAlreadyRunning is returned by lock when another agent uses the run directory.
@@ -236,6 +237,11 @@ func (a *agent) run(ctx context.Context) (err error) {
 		return err
 	}
 	defer unlock()
+	if changed, err := link.RaiseNeighbourLimits(); err != nil {
+		a.log.Warn("the neighbour tables keep their limits; new connections fail if one is full", "err", err)
+	} else if len(changed) > 0 {
+		a.log.Info("raised the limits of the neighbour tables", "sysctls", changed)
+	}
 	group, ctx := errgroup.WithContext(ctx)
 	for _, t := range a.tasks {
 		group.Go(func() error {
