@@ -138,7 +138,7 @@ func TestLibraries(t *testing.T) {
 		importers []string
 		reason    string
 	}{
-		{"github.com/vishvananda/netlink", []string{"pkg/rtnl", "pkg/link", "pkg/guard", "pkg/routetable", "pkg/vxlan", "plugins/networks", "pkg/testutil"},
+		{"github.com/vishvananda/netlink", []string{"pkg/rtnl", "pkg/link", "pkg/guard", "pkg/routetable", "pkg/vxlan", "pkg/nftables", "plugins/networks", "pkg/testutil"},
 			"the kernel packages"},
 		{"github.com/google/nftables", []string{"pkg/nftables"}, "one writer of nftables"},
 		{"github.com/j-keck/arping", []string{"pkg/acd/announce"}, "it waits 5 to 20 ms for each address, for which only the agent has time"},

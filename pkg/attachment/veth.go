@@ -120,7 +120,8 @@ func (c *call) checkVeth(h *rtnl.Handle) (rtnl.Link, error) {
 	}
 	if v := c.linkType.Veth; v != nil && v.Bridge != "" {
 		bridge, err := h.LinkByName(v.Bridge)
-		if err != nil || l.Master != bridge.Index || !l.Hairpin {
+		port, portErr := h.BridgePort(l.Index)
+		if err != nil || portErr != nil || l.Master != bridge.Index || !port.Hairpin {
 			return l, cni.CheckErrorf("the host's end of the veth pair: %q is not a port of bridge %q, or is not in hairpin mode", l.Name, v.Bridge)
 		}
 	}

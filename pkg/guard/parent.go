@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/cilium/ebpf"
+	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
 	"github.com/underlay-cni/underlay/pkg/link"
@@ -38,7 +39,7 @@ func (g *Guard) ensureParent(h *rtnl.Handle, parent rtnl.Link, shared bool) erro
 // those of Cilium, may end the processing of a packet.
 func (g *Guard) attachParent(h *rtnl.Handle, index int) error {
 	// The parent knows nothing of the multicast groups of the containers.
-	if err := h.SetLink(index, unix.IFF_ALLMULTI); err != nil {
+	if err := h.Set(index, (*netlink.Handle).LinkSetAllmulticastOn); err != nil {
 		return fmt.Errorf("receive all multicasts on the parent, link %d: %w", index, err)
 	}
 	for name, program := range map[string]*ebpf.Program{bpfProgFromNetwork: g.programs.FromNetwork, bpfProgFromHost: g.programs.FromHost} {
@@ -187,7 +188,7 @@ func (g *Guard) join(w *writer, h *rtnl.Handle, index uint32, e bpfEndpoint) {
 		return err
 	})
 	if madePromiscuous {
-		w.do(func() error { return h.SetLink(int(e.Parent), unix.IFF_PROMISC) })
+		w.do(func() error { return h.Set(int(e.Parent), (*netlink.Handle).SetPromiscOn) })
 	}
 	w.put(g.maps.Fdb, &key, index)
 }
@@ -208,7 +209,7 @@ func (g *Guard) leave(w *writer, h *rtnl.Handle, index uint32, e bpfEndpoint) {
 			return nil
 		}
 		p.MadePromiscuous = false
-		if err := h.ClearFlags(int(e.Parent), unix.IFF_PROMISC); !errors.Is(err, unix.ENODEV) {
+		if err := h.Set(int(e.Parent), (*netlink.Handle).SetPromiscOff); !errors.Is(err, unix.ENODEV) {
 			return err
 		}
 		return nil
@@ -294,7 +295,7 @@ func (g *Guard) takeCarrier(h *rtnl.Handle, index uint32, e bpfEndpoint) error {
 	if err := put(g.maps.Endpoints, index, &e, ebpf.UpdateExist); err != nil {
 		return err
 	}
-	if err := h.ClearFlags(int(index), unix.IFF_UP); err != nil && !errors.Is(err, unix.ENODEV) {
+	if err := h.Set(int(index), (*netlink.Handle).LinkSetDown); err != nil && !errors.Is(err, unix.ENODEV) {
 		return fmt.Errorf("set link %d down: %w", index, err)
 	}
 	return nil
@@ -314,7 +315,7 @@ func (g *Guard) giveCarrier(h *rtnl.Handle, index uint32, e bpfEndpoint) error {
 	if e.Flags&bpfFlagNO_CARRIER == 0 {
 		return nil
 	}
-	if err := h.SetLink(int(index), unix.IFF_UP); err != nil && !errors.Is(err, unix.ENODEV) {
+	if err := h.Set(int(index), (*netlink.Handle).LinkSetUp); err != nil && !errors.Is(err, unix.ENODEV) {
 		return fmt.Errorf("set link %d up: %w", index, err)
 	}
 	e.Flags &^= bpfFlagNO_CARRIER

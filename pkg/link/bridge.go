@@ -7,8 +7,7 @@ import (
 	"net"
 	"slices"
 
-	"github.com/vishvananda/netlink/nl"
-	"golang.org/x/sys/unix"
+	"github.com/vishvananda/netlink"
 
 	"github.com/underlay-cni/underlay/pkg/rtnl"
 )
@@ -40,11 +39,8 @@ func EnsureBridge(h *rtnl.Handle, name string) (l rtnl.Link, ours bool, err erro
 }
 
 func createBridge(h *rtnl.Handle, name string) (rtnl.Link, error) {
-	data := nl.NewRtAttr(unix.IFLA_INFO_DATA, nil)
-	data.AddRtAttr(nl.IFLA_BR_STP_STATE, nl.Uint32Attr(0))
-	data.AddRtAttr(nl.IFLA_BR_MCAST_SNOOPING, []byte{0})
 	t := Target{Name: name, NetnsFd: -1, MAC: bridgeMAC(name)}
-	_, err := Create(h, "bridge", t, data)
+	_, err := Create(h, &netlink.Bridge{MulticastSnooping: new(false)}, t)
 	if err != nil && !errors.Is(err, ErrExists) { // another process has created it meanwhile
 		return rtnl.Link{}, err
 	}
@@ -93,5 +89,8 @@ func AddBridgePort(h *rtnl.Handle, index, bridge int) error {
 	if err := h.SetMaster(index, bridge); err != nil {
 		return err
 	}
-	return h.SetPortOption(index, nl.IFLA_BRPORT_MODE, true)
+	if err := h.Do(func(n *netlink.Handle) error { return n.LinkSetHairpin(rtnl.ByIndex(index), true) }); err != nil {
+		return fmt.Errorf("switch hairpin mode on for link %d: %w", index, err)
+	}
+	return nil
 }

@@ -4,7 +4,7 @@ import (
 	"errors"
 	"fmt"
 
-	"github.com/vishvananda/netlink/nl"
+	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
 	"github.com/underlay-cni/underlay/pkg/rtnl"
@@ -76,10 +76,7 @@ func (i Ipvlan) create(h *rtnl.Handle, t Target) (int, error) {
 			return 0, err
 		}
 	}
-	data := nl.NewRtAttr(unix.IFLA_INFO_DATA, nil)
-	data.AddRtAttr(nl.IFLA_IPVLAN_MODE, nl.Uint16Attr(uint16(rtnl.IpvlanModes[i.Mode])))
-	data.AddRtAttr(nl.IFLA_IPVLAN_FLAG, nl.Uint16Attr(uint16(rtnl.IpvlanFlags[i.Flag])))
-	index, err := Create(h, "ipvlan", t, data)
+	index, err := Create(h, &netlink.IPVlan{Mode: rtnl.IpvlanModes[i.Mode], Flag: rtnl.IpvlanFlags[i.Flag]}, t)
 	if errors.Is(err, unix.EINVAL) {
 		if reason := checkParent(h, t); reason != nil {
 			err = reason

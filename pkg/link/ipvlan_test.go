@@ -48,7 +48,7 @@ func TestIpvlanCreate(t *testing.T) {
 				switch {
 				case got.Index != index || index > math.MaxInt16:
 					t.Errorf("%v: index %d, returned %d", i, got.Index, index)
-				case uint32(got.Mode) != wantMode || uint32(got.Flag) != wantFlag || got.MTU != wantMTU:
+				case got.Mode != wantMode || got.Flag != wantFlag || got.MTU != wantMTU:
 					t.Errorf("%v: mode %d, flag %d, MTU %d, want %d, %d, %d", i, got.Mode, got.Flag, got.MTU, wantMode, wantFlag, wantMTU)
 				case got.ParentIndex != parent.Index || got.HardwareAddr.String() != parent.MAC.String():
 					t.Errorf("%v: parent %d, MAC %s", i, got.ParentIndex, got.HardwareAddr)

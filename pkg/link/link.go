@@ -17,6 +17,7 @@ import (
 	"net"
 	"time"
 
+	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
 
@@ -68,36 +69,40 @@ type Target struct {
 	MTU int
 }
 
-// Create creates a link of a kind, down and in the group Unfinished, and returns its index. data is IFLA_INFO_DATA.
-func Create(h *rtnl.Handle, kind string, t Target, data *nl.RtAttr) (int, error) {
-	attrs := []*nl.RtAttr{
-		nl.NewRtAttr(unix.IFLA_IFNAME, nl.ZeroTerminated(t.Name)), linkInfo(kind, data), nl.NewRtAttr(unix.IFLA_GROUP, nl.Uint32Attr(Unfinished)),
-	}
-	if t.Parent != 0 {
-		attrs = append(attrs, nl.NewRtAttr(unix.IFLA_LINK, nl.Uint32Attr(uint32(t.Parent))))
-	}
-	if t.MAC != nil {
-		attrs = append(attrs, nl.NewRtAttr(unix.IFLA_ADDRESS, t.MAC))
-	}
-	if t.MTU > 0 {
-		attrs = append(attrs, nl.NewRtAttr(unix.IFLA_MTU, nl.Uint32Attr(uint32(t.MTU))))
-	}
+// Create creates a link, down and in the group Unfinished, and returns its index. It sets the LinkAttrs of l from t.
+func Create(h *rtnl.Handle, l netlink.Link, t Target) (int, error) {
+	return create(h, l.Type(), t, func(index int) (int, error) {
+		a := l.Attrs()
+		*a = netlink.NewLinkAttrs()
+		a.Name, a.Index, a.ParentIndex, a.HardwareAddr, a.MTU, a.Group = t.Name, index, t.Parent, t.MAC, t.MTU, Unfinished
+		if t.NetnsFd >= 0 {
+			a.Namespace = netlink.NsFd(t.NetnsFd)
+		}
+		err := h.Do(func(n *netlink.Handle) error { return n.LinkAdd(l) })
+		return a.Index, err
+	})
+}
+
+// create chooses the index of a new link, and calls add with it; with 0, the kernel chooses. add returns the index, or
+// 0 if it does not know it.
+func create(h *rtnl.Handle, kind string, t Target, add func(index int) (int, error)) (int, error) {
 	if t.NetnsFd < 0 {
-		if err := create(h, kind, 0, attrs); err != nil {
-			return 0, err
+		index, err := add(0)
+		if err != nil || index != 0 {
+			return index, explainCreate(kind, err)
 		}
 		l, err := h.LinkByName(t.Name)
 		return l.Index, err
 	}
 	// Without an index, older kernels look the name up in the namespace of the socket, and refuse the name of any
 	// interface of the host. They also refuse the index of any interface of the host. Some programs store an index in 16 bits.
-	attrs = append(attrs, nl.NewRtAttr(unix.IFLA_NET_NS_FD, nl.Uint32Attr(uint32(t.NetnsFd))))
 	var err error
 	for range 8 {
 		index := 2 + rand.IntN(1<<15-2) // lo has 1
-		if err = create(h, kind, index, attrs); err == nil {
+		if _, err = add(index); err == nil {
 			return index, nil
 		}
+		err = explainCreate(kind, err)
 		if !errors.Is(err, ErrExists) && !errors.Is(err, ErrBusy) || isNameTaken(h, t) {
 			break
 		}
@@ -105,11 +110,7 @@ func Create(h *rtnl.Handle, kind string, t Target, data *nl.RtAttr) (int, error)
 	return 0, err
 }
 
-// create sends the request. With index 0, the kernel chooses the index.
-func create(h *rtnl.Handle, kind string, index int, attrs []*nl.RtAttr) error {
-	req := rtnl.LinkRequest(unix.RTM_NEWLINK, index, attrs...)
-	req.Flags |= unix.NLM_F_CREATE | unix.NLM_F_EXCL
-	err := h.Execute(req)
+func explainCreate(kind string, err error) error {
 	switch {
 	case errors.Is(err, unix.EEXIST):
 		return ErrExists
@@ -125,11 +126,21 @@ func create(h *rtnl.Handle, kind string, index int, attrs []*nl.RtAttr) error {
 	return err
 }
 
-func linkInfo(kind string, data *nl.RtAttr) *nl.RtAttr {
-	info := nl.NewRtAttr(unix.IFLA_LINKINFO, nil)
+// linkRequest builds a message about a link, for attributes that the library lacks.
+func linkRequest(kind, flags, index int, attrs ...*nl.RtAttr) *nl.NetlinkRequest {
+	req := nl.NewNetlinkRequest(kind, flags)
+	req.AddData(&nl.IfInfomsg{IfInfomsg: unix.IfInfomsg{Index: int32(index)}})
+	for _, a := range attrs {
+		req.AddData(a)
+	}
+	return req
+}
+
+// linkInfo returns IFLA_LINKINFO for a kind of link, and the IFLA_INFO_DATA in it.
+func linkInfo(kind string) (info, data *nl.RtAttr) {
+	info = nl.NewRtAttr(unix.IFLA_LINKINFO, nil)
 	info.AddRtAttr(unix.IFLA_INFO_KIND, nl.NonZeroTerminated(kind))
-	info.AddChild(data)
-	return info
+	return info, info.AddRtAttr(unix.IFLA_INFO_DATA, nil)
 }
 
 func isNameTaken(h *rtnl.Handle, t Target) bool {
@@ -177,22 +188,23 @@ func finishShared(h *rtnl.Handle, index int, prepare func() error) (l rtnl.Link,
 
 // disableLinkLocal keeps the kernel from giving a link IPv6 link-local addresses.
 func disableLinkLocal(h *rtnl.Handle, index int) error {
-	spec := nl.NewRtAttr(unix.IFLA_AF_SPEC, nil)
-	spec.AddRtAttr(unix.AF_INET6, nil).AddRtAttr(unix.IFLA_INET6_ADDR_GEN_MODE, []byte{nl.IN6_ADDR_GEN_MODE_NONE})
+	err := h.Do(func(n *netlink.Handle) error {
+		return n.LinkSetIP6AddrGenMode(rtnl.ByIndex(index), nl.IN6_ADDR_GEN_MODE_NONE)
+	})
 	// A link has no IPv6 if that is switched off, or if its MTU is below 1280.
-	if err := h.SetLink(index, 0, spec); err != nil && !errors.Is(err, unix.EAFNOSUPPORT) {
+	if err != nil && !errors.Is(err, unix.EAFNOSUPPORT) {
 		return fmt.Errorf("switch link-local addresses off on link %d: %w", index, err)
 	}
 	return nil
 }
 
 // EnableARPNotify sets the sysctl arp_notify of a link. It uses netlink, because a lookup below /proc/sys/net takes longer with each
-// network namespace of the host.
+// network namespace of the host. The library lacks this attribute.
 func EnableARPNotify(h *rtnl.Handle, index int) error {
 	const inetConf, arpNotify = 1, 22 // IFLA_INET_CONF of linux/if_link.h, IPV4_DEVCONF_ARP_NOTIFY of linux/ip.h
 	spec := nl.NewRtAttr(unix.IFLA_AF_SPEC, nil)
 	spec.AddRtAttr(unix.AF_INET, nil).AddRtAttr(inetConf, nil).AddRtAttr(arpNotify, nl.Uint32Attr(1))
-	if err := h.SetLink(index, 0, spec); err != nil {
+	if err := h.Execute(linkRequest(unix.RTM_SETLINK, 0, index, spec)); err != nil {
 		return fmt.Errorf("set arp_notify of link %d: %w", index, err)
 	}
 	return nil

@@ -1,10 +1,12 @@
 package link
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"net"
 
+	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
 
@@ -49,32 +51,16 @@ func (m Macvlan) Create(h *rtnl.Handle, t Target) (int, error) {
 	if n := len(m.SourceMACs); n > maxSources {
 		return 0, fmt.Errorf("create macvlan %q: %d source MACs are more than the %d that a link can have", t.Name, n, maxSources)
 	}
-	data := nl.NewRtAttr(unix.IFLA_INFO_DATA, nil)
-	data.AddRtAttr(nl.IFLA_MACVLAN_MODE, nl.Uint32Attr(rtnl.MacvlanModes[m.Mode]))
-	if m.BCQueueLen > 0 {
-		data.AddRtAttr(nl.IFLA_MACVLAN_BC_QUEUE_LEN, nl.Uint32Attr(m.BCQueueLen))
+	if !IsMacvlanMode(m.Mode) {
+		return 0, fmt.Errorf("create macvlan %q: there is no mode %q", t.Name, m.Mode)
 	}
-	if m.NoPromisc {
-		data.AddRtAttr(nl.IFLA_MACVLAN_FLAGS, nl.Uint16Attr(flagNoPromisc))
-	}
-	if len(m.SourceMACs) > 0 {
-		data.AddRtAttr(nl.IFLA_MACVLAN_MACADDR_MODE, nl.Uint32Attr(nl.MACVLAN_MACADDR_SET))
-		list := data.AddRtAttr(nl.IFLA_MACVLAN_MACADDR_DATA, nil)
-		for _, mac := range m.SourceMACs {
-			list.AddRtAttr(nl.IFLA_MACVLAN_MACADDR, mac)
-		}
-	}
-	index, err := Create(h, "macvlan", t, data)
+	index, err := Create(h, &netlink.Macvlan{Mode: rtnl.MacvlanModes[m.Mode], BCQueueLen: m.BCQueueLen}, t)
 	// macvlan_common_newlink returns EINVAL without a text for several reasons.
 	if errors.Is(err, unix.EINVAL) {
-		err = checkParent(h, t)
-		switch {
-		case err != nil:
-		case !IsMacvlanMode(m.Mode):
-			err = fmt.Errorf("there is no mode %q", m.Mode)
-		default:
-			err = ErrPassthru
-		}
+		err = cmp.Or(checkParent(h, t), ErrPassthru)
+	}
+	if err == nil && (m.NoPromisc || len(m.SourceMACs) > 0) {
+		err = m.setOptions(h, t, index)
 	}
 	if err != nil {
 		return 0, fmt.Errorf("create macvlan %q: %w", t.Name, err)
@@ -82,9 +68,31 @@ func (m Macvlan) Create(h *rtnl.Handle, t Target) (int, error) {
 	return index, nil
 }
 
+// setOptions sets what the library cannot set when it creates a link. If that fails, it deletes the link.
+func (m Macvlan) setOptions(h *rtnl.Handle, t Target, index int) (err error) {
+	if t.NetnsFd >= 0 {
+		if h, err = rtnl.OpenAt(t.NetnsFd); err != nil {
+			return err
+		}
+		defer h.Close()
+	}
+	if m.NoPromisc { // the library lacks this attribute
+		info, data := linkInfo("macvlan")
+		data.AddRtAttr(nl.IFLA_MACVLAN_FLAGS, nl.Uint16Attr(flagNoPromisc))
+		err = h.Execute(linkRequest(unix.RTM_NEWLINK, 0, index, info))
+	}
+	if err == nil && len(m.SourceMACs) > 0 {
+		err = h.Do(func(n *netlink.Handle) error { return n.MacvlanMACAddrSet(macvlanAt(index), m.SourceMACs) })
+	}
+	if err != nil {
+		return errors.Join(err, h.DeleteLink(index))
+	}
+	return nil
+}
+
 // AddSourceMAC adds a sender to the list of a macvlan in source mode.
 func AddSourceMAC(h *rtnl.Handle, index int, mac net.HardwareAddr) error {
-	if err := changeSources(h, index, nl.MACVLAN_MACADDR_ADD, mac); err != nil {
+	if err := h.Do(func(n *netlink.Handle) error { return n.MacvlanMACAddrAdd(macvlanAt(index), mac) }); err != nil {
 		return fmt.Errorf("add source MAC %s to link %d: %w", mac, index, err)
 	}
 	return nil
@@ -92,15 +100,13 @@ func AddSourceMAC(h *rtnl.Handle, index int, mac net.HardwareAddr) error {
 
 // RemoveSourceMAC removes a sender from the list, if it is there.
 func RemoveSourceMAC(h *rtnl.Handle, index int, mac net.HardwareAddr) error {
-	if err := changeSources(h, index, nl.MACVLAN_MACADDR_DEL, mac); err != nil && !errors.Is(err, unix.ENOENT) {
+	err := h.Do(func(n *netlink.Handle) error { return n.MacvlanMACAddrDel(macvlanAt(index), mac) })
+	if err != nil && !errors.Is(err, unix.ENOENT) {
 		return fmt.Errorf("remove source MAC %s from link %d: %w", mac, index, err)
 	}
 	return nil
 }
 
-func changeSources(h *rtnl.Handle, index int, how uint32, mac net.HardwareAddr) error {
-	data := nl.NewRtAttr(unix.IFLA_INFO_DATA, nil)
-	data.AddRtAttr(nl.IFLA_MACVLAN_MACADDR_MODE, nl.Uint32Attr(how))
-	data.AddRtAttr(nl.IFLA_MACVLAN_MACADDR, mac)
-	return h.Execute(rtnl.LinkRequest(unix.RTM_NEWLINK, index, linkInfo("macvlan", data)))
+func macvlanAt(index int) netlink.Link {
+	return &netlink.Macvlan{LinkAttrs: netlink.LinkAttrs{Index: index}}
 }

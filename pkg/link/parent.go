@@ -118,7 +118,7 @@ func findChild(h *rtnl.Handle, parent rtnl.Link, match func(rtnl.Link) bool) (c 
 	}
 	defer unix.Close(home)
 	err = netns.Each(func(n *netns.NS) (bool, error) {
-		there, err := h.OpenHere()
+		there, err := rtnl.Open()
 		if err != nil {
 			return false, err
 		}

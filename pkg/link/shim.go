@@ -7,7 +7,7 @@ import (
 	"net"
 	"net/netip"
 
-	"golang.org/x/sys/unix"
+	"github.com/vishvananda/netlink"
 
 	"github.com/underlay-cni/underlay/pkg/rtnl"
 )
@@ -84,7 +84,7 @@ func configureShim(h *rtnl.Handle, l rtnl.Link) error {
 		return err
 	}
 	disableARP := func() error {
-		if err := h.SetLink(l.Index, unix.IFF_NOARP); err != nil {
+		if err := h.Set(l.Index, (*netlink.Handle).LinkSetARPOff); err != nil {
 			return fmt.Errorf("switch ARP off on link %d: %w", l.Index, err)
 		}
 		return nil

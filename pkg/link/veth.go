@@ -61,19 +61,23 @@ type Veth struct {
 
 // Create creates the pair, down, and returns the index of the end in the target
 // namespace. The error wraps ErrExists or ErrPeerExists if a name is taken.
+//
+// The library cannot set the group of the peer. Without it, a killed process would leave an end that is not recognised
+// as ours, and whose name makes each later ADD of the attachment fail.
 func (v Veth) Create(h *rtnl.Handle, t Target) (int, error) {
-	data := nl.NewRtAttr(unix.IFLA_INFO_DATA, nil)
+	info, data := linkInfo("veth")
 	peer := data.AddRtAttr(nl.VETH_INFO_PEER, nil)
 	nl.NewIfInfomsgChild(peer, unix.AF_UNSPEC)
-	peer.AddRtAttr(unix.IFLA_IFNAME, nl.ZeroTerminated(t.Peer))
-	peer.AddRtAttr(unix.IFLA_GROUP, nl.Uint32Attr(Unfinished))
-	if v.MAC != nil {
-		peer.AddRtAttr(unix.IFLA_ADDRESS, v.MAC)
+	for _, a := range vethEnd(t.Peer, v.MAC, t.MTU) {
+		peer.AddChild(a)
 	}
-	if t.MTU > 0 {
-		peer.AddRtAttr(unix.IFLA_MTU, nl.Uint32Attr(uint32(t.MTU)))
+	attrs := append(vethEnd(t.Name, t.MAC, t.MTU), info)
+	if t.NetnsFd >= 0 {
+		attrs = append(attrs, nl.NewRtAttr(unix.IFLA_NET_NS_FD, nl.Uint32Attr(uint32(t.NetnsFd))))
 	}
-	index, err := Create(h, "veth", t, data)
+	index, err := create(h, "veth", t, func(index int) (int, error) {
+		return index, h.Execute(linkRequest(unix.RTM_NEWLINK, unix.NLM_F_CREATE|unix.NLM_F_EXCL, index, attrs...))
+	})
 	if errors.Is(err, ErrExists) && !isNameTaken(h, t) {
 		err = ErrPeerExists
 	}
@@ -81,6 +85,20 @@ func (v Veth) Create(h *rtnl.Handle, t Target) (int, error) {
 		return 0, fmt.Errorf("create veth %q with peer %q: %w", t.Name, t.Peer, err)
 	}
 	return index, nil
+}
+
+// vethEnd returns the attributes of one end of a new pair.
+func vethEnd(name string, mac net.HardwareAddr, mtu int) []*nl.RtAttr {
+	attrs := []*nl.RtAttr{
+		nl.NewRtAttr(unix.IFLA_IFNAME, nl.ZeroTerminated(name)), nl.NewRtAttr(unix.IFLA_GROUP, nl.Uint32Attr(Unfinished)),
+	}
+	if mac != nil {
+		attrs = append(attrs, nl.NewRtAttr(unix.IFLA_ADDRESS, mac))
+	}
+	if mtu > 0 {
+		attrs = append(attrs, nl.NewRtAttr(unix.IFLA_MTU, nl.Uint32Attr(uint32(mtu))))
+	}
+	return attrs
 }
 
 // DeleteHostVeth deletes the host end of a veth pair, and so the pair, if it has this

@@ -59,7 +59,7 @@ func TestBridge(t *testing.T) {
 	}
 	was := s.show(t, "ul0")
 	must(t, AddBridgePort(s.h, s.link(t, "eth1").Index, l.Index))
-	if port := s.link(t, "eth1"); port.Master != l.Index || !port.Hairpin {
+	if port := s.link(t, "eth1"); port.Master != l.Index {
 		t.Errorf("the port: %+v", port)
 	}
 	if out := s.ip(t, "-d link show eth1"); !strings.Contains(out, "hairpin on") {

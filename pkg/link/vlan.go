@@ -7,8 +7,7 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/vishvananda/netlink/nl"
-	"golang.org/x/sys/unix"
+	"github.com/vishvananda/netlink"
 
 	"github.com/underlay-cni/underlay/pkg/rtnl"
 )
@@ -67,9 +66,7 @@ func createVLAN(h *rtnl.Handle, parent rtnl.Link, id int, name string) (rtnl.Lin
 	if !parent.Ethernet {
 		return rtnl.Link{}, fmt.Errorf("parent %q %w", parent.Name, ErrNotEthernet)
 	}
-	data := nl.NewRtAttr(unix.IFLA_INFO_DATA, nil)
-	data.AddRtAttr(nl.IFLA_VLAN_ID, nl.Uint16Attr(uint16(id)))
-	index, err := Create(h, "vlan", Target{Name: name, NetnsFd: -1, Parent: parent.Index}, data)
+	index, err := Create(h, &netlink.Vlan{VlanId: id}, Target{Name: name, NetnsFd: -1, Parent: parent.Index})
 	if err == nil {
 		return h.LinkByIndex(index)
 	}

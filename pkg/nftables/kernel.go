@@ -6,10 +6,12 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"syscall"
 
 	"github.com/google/nftables"
 	"github.com/google/nftables/expr"
 	"github.com/mdlayher/netlink"
+	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
 
 	"github.com/underlay-cni/underlay/pkg/netns"
@@ -268,8 +270,8 @@ func isAboutTable(m rtnl.Message) bool {
 	if len(m.Body) < sizeofNfgenmsg {
 		return true
 	}
-	attrs, err := rtnl.Attributes(m.Body[sizeofNfgenmsg:])
-	return err != nil || slices.ContainsFunc(attrs, func(a rtnl.Attribute) bool {
-		return a.Type == unix.NFTA_TABLE_NAME && a.String() == name
+	attrs, err := nl.ParseRouteAttr(m.Body[sizeofNfgenmsg:])
+	return err != nil || slices.ContainsFunc(attrs, func(a syscall.NetlinkRouteAttr) bool {
+		return a.Attr.Type == unix.NFTA_TABLE_NAME && unix.ByteSliceToString(a.Value) == name
 	})
 }

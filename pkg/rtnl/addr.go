@@ -1,11 +1,11 @@
 package rtnl
 
 import (
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"net/netip"
 
+	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
 )
@@ -43,12 +43,15 @@ func (a Addr) Temporary() bool {
 
 // Addrs lists the addresses of a link, or of all links if index is 0. The error
 // wraps ErrNotFound if there is no such link.
+//
+// The library's AddrList reads the addresses of all links. kube-proxy in mode IPVS gives the host one for each Service:
+// with 10,000 of them, each ADD would take 50 ms longer.
 func (h *Handle) Addrs(index int) ([]Addr, error) {
-	req := nl.NewNetlinkRequest(unix.RTM_GETADDR, 0)
+	req := nl.NewNetlinkRequest(unix.RTM_GETADDR, unix.NLM_F_DUMP)
 	msg := nl.NewIfAddrmsg(unix.AF_UNSPEC)
 	msg.Index = uint32(index)
 	req.AddData(msg)
-	payloads, err := h.dump(req)
+	payloads, err := h.query(req)
 	if errors.Is(err, unix.ENODEV) {
 		err = ErrNotFound
 	}
@@ -75,12 +78,11 @@ func LinkLocal(m [6]byte) netip.Addr {
 // without duplicate address detection: IPAM owns them, and the caller has probed
 // for them. The error wraps ErrAddrInUse if that is the reason.
 func (h *Handle) AddAddr(index int, p netip.Prefix) error {
-	req := addrRequest(unix.RTM_NEWADDR, unix.NLM_F_CREATE|unix.NLM_F_EXCL, index, p)
-	req.AddData(nl.NewRtAttr(unix.IFA_ADDRESS, p.Addr().AsSlice()))
-	if b, ok := broadcast(p); ok {
-		req.AddData(nl.NewRtAttr(unix.IFA_BROADCAST, b))
+	addr := &netlink.Addr{IPNet: toIPNet(p)}
+	if p.Addr().Is6() {
+		addr.Flags = unix.IFA_F_NODAD
 	}
-	err := h.Execute(req)
+	err := h.Do(func(n *netlink.Handle) error { return n.AddrAdd(ByIndex(index), addr) })
 	switch {
 	case errors.Is(err, unix.EADDRINUSE):
 		err = ErrAddrInUse
@@ -95,54 +97,29 @@ func (h *Handle) AddAddr(index int, p netip.Prefix) error {
 
 // DeleteAddr deletes an address from a link, if it is there.
 func (h *Handle) DeleteAddr(index int, p netip.Prefix) error {
-	if err := h.Execute(addrRequest(unix.RTM_DELADDR, 0, index, p)); err != nil {
+	err := h.Do(func(n *netlink.Handle) error { return n.AddrDel(ByIndex(index), &netlink.Addr{IPNet: toIPNet(p)}) })
+	if ignoreMissing(err) != nil {
 		return fmt.Errorf("delete address %s: %w", p, err)
 	}
 	return nil
 }
 
-func addrRequest(kind, flags, index int, p netip.Prefix) *nl.NetlinkRequest {
-	req := nl.NewNetlinkRequest(kind, flags)
-	msg := nl.NewIfAddrmsg(int(family(p.Addr())))
-	msg.Index, msg.Prefixlen = uint32(index), uint8(p.Bits())
-	if p.Addr().Is6() {
-		msg.Flags = unix.IFA_F_NODAD
-	}
-	req.AddData(msg)
-	req.AddData(nl.NewRtAttr(unix.IFA_LOCAL, p.Addr().AsSlice()))
-	return req
-}
-
-// broadcast is the last address of an IPv4 subnet; those of one or two addresses
-// have none (RFC 3021).
-func broadcast(p netip.Prefix) ([]byte, bool) {
-	if !p.Addr().Is4() || p.Bits() > 30 {
-		return nil, false
-	}
-	a := p.Addr().As4()
-	n := binary.BigEndian.Uint32(a[:]) | (1<<(32-p.Bits()) - 1)
-	return binary.BigEndian.AppendUint32(nil, n), true
-}
-
 // parseAddr reads RTM_NEWADDR (linux/if_addr.h).
 func parseAddr(b []byte) (a Addr, err error) {
-	if len(b) < unix.SizeofIfAddrmsg {
-		return a, ErrTruncated
-	}
 	msg := nl.DeserializeIfAddrmsg(b)
 	a.Index, a.Flags, a.Scope = int(msg.Index), uint32(msg.Flags), msg.Scope
 	// IFA_ADDRESS is the other end of a point-to-point link if there is an IFA_LOCAL.
 	// IPv6 sends only IFA_ADDRESS for other links.
 	var local, address netip.Addr
-	attrs, err := Attributes(b[unix.SizeofIfAddrmsg:])
+	attrs, err := nl.ParseRouteAttr(b[unix.SizeofIfAddrmsg:])
 	for _, attr := range attrs {
-		switch attr.Type {
+		switch attr.Attr.Type {
 		case unix.IFA_LOCAL:
-			local = attr.addr()
+			local = toAddr(attr.Value)
 		case unix.IFA_ADDRESS:
-			address = attr.addr()
+			address = toAddr(attr.Value)
 		case unix.IFA_FLAGS:
-			a.Flags = uint32(attr.Int())
+			a.Flags = nl.NativeEndian().Uint32(attr.Value)
 		}
 	}
 	if !local.IsValid() {

@@ -243,25 +243,3 @@ func TestNeighbours(t *testing.T) {
 	must(t, s.h.DeleteNeigh(1<<20, v4))
 	wantError(t, s.h.SetNeigh(1<<20, v4, mac(1)), "set neighbour 192.0.2.10 lladdr 02:00:00:00:00:01: no such device")
 }
-
-func TestBroadcast(t *testing.T) {
-	t.Parallel()
-	tests := []struct{ prefix, want string }{
-		{"192.0.2.10/24", "192.0.2.255"},
-		{"192.0.2.9/30", "192.0.2.11"},
-		{"192.0.2.255/24", "192.0.2.255"},
-		{"10.1.2.3/8", "10.255.255.255"},
-		{"192.0.2.1/0", "255.255.255.255"},
-		{"192.0.2.10/31", ""},
-		{"192.0.2.10/32", ""},
-		{"2001:db8::1/64", ""},
-		{"2001:db8::1/0", ""},
-	}
-	for _, tt := range tests {
-		b, ok := broadcast(netip.MustParsePrefix(tt.prefix))
-		a, _ := netip.AddrFromSlice(b)
-		if ok != (tt.want != "") || ok && a.String() != tt.want {
-			t.Errorf("broadcast(%s) = %s, %t, want %q", tt.prefix, a, ok, tt.want)
-		}
-	}
-}

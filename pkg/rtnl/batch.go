@@ -4,7 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync/atomic"
+	"syscall"
 
+	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
 )
@@ -17,15 +20,22 @@ const batchSize = 128
 
 // Batch sends requests that change something, and waits until the kernel has
 // handled all of them in order. errs has the error of each, nil for success;
-// deleting what does not exist is success. After an error that is not about one of
+// deleting a missing route or neighbour is success. After an error that is not about one of
 // the requests, errs is shorter, and what became of the rest is unknown.
+//
+// The library waits for the answer to each request before it sends the next, which takes seconds for thousands of
+// routes or FDB entries; see the routes of `make bench`.
 func (h *Handle) Batch(ctx context.Context, reqs []*nl.NetlinkRequest) (errs []error, err error) {
 	for len(reqs) > 0 {
 		if err := ctx.Err(); err != nil {
 			return errs, err
 		}
 		n := min(len(reqs), batchSize)
-		some, err := h.batch(reqs[:n])
+		var some []error
+		err := h.use(func(*netlink.Handle) (err error) {
+			some, err = exchange(h.raw, reqs[:n])
+			return err
+		})
 		if err != nil {
 			return errs, err
 		}
@@ -34,13 +44,22 @@ func (h *Handle) Batch(ctx context.Context, reqs []*nl.NetlinkRequest) (errs []e
 	return errs, nil
 }
 
-// batch sends requests in one system call. Only the last one asks for an
-// acknowledgement, which ends the answers.
-func (h *Handle) batch(reqs []*nl.NetlinkRequest) ([]error, error) {
+// Execute sends one request for a change that the library lacks.
+func (h *Handle) Execute(req *nl.NetlinkRequest) error {
+	errs, err := h.Batch(context.Background(), []*nl.NetlinkRequest{req})
+	if err != nil {
+		return err
+	}
+	return errs[0]
+}
+
+// exchange sends requests in one system call. Only the last one asks for an acknowledgement, which ends the answers.
+func exchange(raw *nl.SocketHandle, reqs []*nl.NetlinkRequest) ([]error, error) {
 	last := len(reqs) - 1
 	position := make(map[uint32]int, len(reqs))
 	var datagram []byte
 	for i, req := range reqs {
+		req.Seq = atomic.AddUint32(&raw.Seq, 1)
 		req.Flags &^= unix.NLM_F_ACK
 		if i == last {
 			req.Flags |= unix.NLM_F_ACK
@@ -49,31 +68,59 @@ func (h *Handle) batch(reqs []*nl.NetlinkRequest) ([]error, error) {
 		datagram = append(datagram, make([]byte, align(len(datagram))-len(datagram))...)
 		position[req.Seq] = i
 	}
-	h.buf.Lock()
-	defer h.buf.Unlock()
-	if err := h.send(datagram); err != nil {
+	s := raw.Socket
+	s.Lock()
+	defer s.Unlock()
+	// Errors come with a text. Those of lists must not: package nl panics at them.
+	_ = s.SetExtAck(true)
+	defer func() { _ = s.SetExtAck(false) }()
+	if err := unix.Sendto(s.GetFd(), datagram, 0, &unix.SockaddrNetlink{Family: unix.AF_NETLINK}); err != nil {
 		return nil, err
 	}
 	errs := make([]error, len(reqs))
 	for {
-		answers, err := h.receive()
+		answers, _, err := s.Receive()
 		if err != nil {
 			return nil, err
 		}
-		for m, err := range messages(answers) {
-			if err != nil {
-				return nil, err
-			}
-			i, ours := position[m.Seq]
-			if !ours || m.Type != unix.NLMSG_ERROR {
+		for _, m := range answers {
+			i, ours := position[m.Header.Seq]
+			if !ours || m.Header.Type != unix.NLMSG_ERROR {
 				continue
 			}
-			if errs[i] = ignoreMissing(reqs[i], result(m)); i == last {
+			errs[i] = result(m)
+			if kind := reqs[i].Type; kind == unix.RTM_DELROUTE || kind == unix.RTM_DELNEIGH {
+				errs[i] = ignoreMissing(errs[i])
+			}
+			if i == last {
 				return errs, nil
 			}
 		}
 	}
 }
+
+// result is the error of an NLMSG_ERROR: an errno, and the kernel's text where it has one. The message has the errno,
+// the request, and attributes (struct nlmsgerr of linux/netlink.h).
+func result(m syscall.NetlinkMessage) error {
+	errno := unix.Errno(-int32(nl.NativeEndian().Uint32(m.Data)))
+	if errno == 0 {
+		return nil
+	}
+	if m.Header.Flags&(unix.NLM_F_ACK_TLVS|unix.NLM_F_CAPPED) != unix.NLM_F_ACK_TLVS {
+		return errno
+	}
+	request := m.Data[4:]
+	attrs, _ := nl.ParseRouteAttr(request[align(int(nl.NativeEndian().Uint32(request))):])
+	for _, a := range attrs {
+		if a.Attr.Type == unix.NLMSGERR_ATTR_MSG {
+			return fmt.Errorf("%w: %s", errno, unix.ByteSliceToString(a.Value))
+		}
+	}
+	return errno
+}
+
+// align is the length that n octets take up in a message.
+func align(n int) int { return (n + unix.NLMSG_ALIGNTO - 1) &^ (unix.NLMSG_ALIGNTO - 1) }
 
 // BatchEach sends the requests that each item takes, and returns the error of each
 // item. As with Batch, the result is shorter after an error that is not about one

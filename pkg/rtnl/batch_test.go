@@ -77,39 +77,33 @@ func TestBatch(t *testing.T) {
 	}
 }
 
-// After an error of the connection itself, the known results are returned.
+// endsAfter is a context that is cancelled after some calls of Err.
+type endsAfter struct {
+	context.Context
+	calls int
+}
+
+func (c *endsAfter) Err() error {
+	if c.calls--; c.calls < 0 {
+		return context.Canceled
+	}
+	return nil
+}
+
+// After an error that is not about a request, the known results are returned.
 func TestBatchEnds(t *testing.T) {
 	t.Parallel()
-	t.Run("cancelled", func(t *testing.T) {
-		t.Parallel()
-		c, _ := pair(t)
-		ctx, cancel := context.WithCancel(t.Context())
-		cancel()
-		errs, err := c.Batch(ctx, []*nl.NetlinkRequest{address(1, true)})
-		if len(errs) != 0 || !errors.Is(err, context.Canceled) {
-			t.Errorf("%d results, %v", len(errs), err)
-		}
-	})
-	t.Run("cut off", func(t *testing.T) {
-		t.Parallel()
-		c, kernel := pair(t)
-		c.buf.b = make([]byte, 4096)
+	for calls := range 2 {
 		var reqs []*nl.NetlinkRequest
 		for i := range batchSize + 2 {
-			reqs = append(reqs, address(i, true))
+			reqs = append(reqs, address(i, i != 1))
 		}
-		// In the first call, the second request is refused and the last one is
-		// acknowledged. Messages that belong to no request are ignored.
-		refused := message(unix.NLMSG_ERROR, 0, reqs[1].Seq, append(errno(unix.EEXIST), make([]byte, unix.NLMSG_HDRLEN)...))
-		stale := message(unix.NLMSG_ERROR, 0, reqs[0].Seq-1, refused[unix.NLMSG_HDRLEN:])
-		acked := message(unix.NLMSG_ERROR, 0, reqs[batchSize-1].Seq, acked.body)
-		for _, datagram := range [][]byte{stale, refused, acked, acked[:unix.NLMSG_HDRLEN-1]} {
-			_, err := unix.Write(kernel, datagram)
-			must(t, err)
+		errs, err := newSpace(t).h.Batch(&endsAfter{t.Context(), calls}, reqs)
+		if len(errs) != calls*batchSize || !errors.Is(err, context.Canceled) {
+			t.Fatalf("after %d system calls: %d results, %v", calls, len(errs), err)
 		}
-		errs, err := c.Batch(t.Context(), reqs)
-		if len(errs) != batchSize || !errors.Is(errs[1], unix.EEXIST) || errs[0] != nil || !errors.Is(err, ErrTruncated) {
-			t.Errorf("%d results, %v", len(errs), err)
+		if calls > 0 && (errs[0] != nil || !errors.Is(errs[1], unix.ENODEV)) {
+			t.Errorf("results %v", errs[:2])
 		}
-	})
+	}
 }

@@ -17,4 +17,9 @@ func TestAddClsact(t *testing.T) {
 	for range 2 {
 		must(t, s.h.AddClsact(index))
 	}
+	testutil.Exec(t, s.ns, "tc", "filter", "add", "dev", "eth1", "egress", "bpf", "bytecode", "1,6 0 0 0")
+	must(t, s.h.AddClsact(index))
+	if testutil.Exec(t, s.ns, "tc", "filter", "show", "dev", "eth1", "egress") == "" {
+		t.Error("the filter of an existing qdisc is gone")
+	}
 }

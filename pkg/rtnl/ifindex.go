@@ -94,6 +94,6 @@ func (c *IfIndexCache) Has(index int, name string) bool {
 
 // HasLink is Has for the interface that an RTM_NEWLINK or RTM_DELLINK is about.
 func (c *IfIndexCache) HasLink(m Message) bool {
-	l, err := parseLink(m.Body)
+	l, err := m.Link()
 	return err != nil || c.Has(l.Index, l.Name)
 }

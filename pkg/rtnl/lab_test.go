@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"net"
 	"net/netip"
-	"os"
 	"slices"
 	"strings"
 	"testing"
@@ -18,12 +17,6 @@ import (
 	"github.com/underlay-cni/underlay/pkg/netns"
 	"github.com/underlay-cni/underlay/pkg/testutil"
 )
-
-// Some tests build messages without opening a socket first.
-func TestMain(m *testing.M) {
-	findByteOrder()
-	os.Exit(m.Run())
-}
 
 // space is a network namespace. Changes through h are read back with ip or the netlink
 // library, and vice versa.

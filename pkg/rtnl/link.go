@@ -6,7 +6,7 @@ import (
 	"net"
 	"net/netip"
 
-	"github.com/vishvananda/netlink/nl"
+	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 )
 
@@ -53,9 +53,6 @@ type Link struct {
 	AltNames []string
 	// Master is the index of the bridge, bond or VRF; 0 for none.
 	Master int
-	// Options of a port of a bridge. Hairpin: the bridge sends frames back to the port that they came from. NeighSuppress: it
-	// replies to ARP requests and neighbour solicitations itself. Learning: it learns MACs from frames.
-	Hairpin, NeighSuppress, Learning bool
 	// Mode of a macvlan or ipvlan, Flag of an ipvlan, and the MACs that a macvlan in
 	// source mode receives from.
 	Mode, Flag string
@@ -66,7 +63,8 @@ type Link struct {
 	VNI, VXLANPort int
 	VTEP           netip.Addr
 	VXLANLearning  bool
-	// NotifyPeers: the kernel asks for the addresses to be announced again, as after the failover of a bond.
+	// NotifyPeers: the kernel asks for the addresses to be announced again, as after the failover of a bond. Only
+	// Message.Link sets it.
 	NotifyPeers bool
 	// Addrs are set by HostState alone.
 	Addrs []Addr
@@ -75,31 +73,39 @@ type Link struct {
 // IsOn reports whether parent, of the same namespace, is the link's parent.
 func (l Link) IsOn(parent Link) bool { return l.Parent == parent.Index && l.ParentNetnsID == nil }
 
-// Modes and flags by their names in iproute2, as numbered in linux/if_link.h.
+// Modes and flags by their names in iproute2.
 var (
-	MacvlanModes = map[string]uint32{"private": 1, "vepa": 2, "bridge": 4, "passthru": 8, "source": 16}
-	IpvlanModes  = map[string]uint32{"l2": 0, "l3": 1, "l3s": 2}
-	IpvlanFlags  = map[string]uint32{"bridge": 0, "private": 1, "vepa": 2}
+	MacvlanModes = map[string]netlink.MacvlanMode{
+		"private": netlink.MACVLAN_MODE_PRIVATE, "vepa": netlink.MACVLAN_MODE_VEPA, "bridge": netlink.MACVLAN_MODE_BRIDGE,
+		"passthru": netlink.MACVLAN_MODE_PASSTHRU, "source": netlink.MACVLAN_MODE_SOURCE,
+	}
+	IpvlanModes = map[string]netlink.IPVlanMode{
+		"l2": netlink.IPVLAN_MODE_L2, "l3": netlink.IPVLAN_MODE_L3, "l3s": netlink.IPVLAN_MODE_L3S,
+	}
+	IpvlanFlags = map[string]netlink.IPVlanFlag{
+		"bridge": netlink.IPVLAN_FLAG_BRIDGE, "private": netlink.IPVLAN_FLAG_PRIVATE, "vepa": netlink.IPVLAN_FLAG_VEPA,
+	}
 )
 
-// nameOf is the name of a number; "" if it has none.
-func nameOf(numbers map[string]uint32, n int) string {
-	for name, number := range numbers {
-		if number == uint32(n) {
+// nameOf is the name of a value; "" if it has none.
+func nameOf[T comparable](values map[string]T, value T) string {
+	for name, v := range values {
+		if v == value {
 			return name
 		}
 	}
 	return ""
 }
 
+// ByIndex names a link in a call of the library, which then does not look it up.
+func ByIndex(index int) netlink.Link {
+	return &netlink.Device{LinkAttrs: netlink.LinkAttrs{Index: index}}
+}
+
 // LinkByName finds a link by its name or an alternative name. The error wraps
 // ErrNotFound if there is none.
 func (h *Handle) LinkByName(name string) (Link, error) {
-	key := unix.IFLA_IFNAME
-	if len(name) > MaxName {
-		key = unix.IFLA_ALT_IFNAME
-	}
-	return h.findLink(fmt.Sprintf("%q", name), LinkRequest(unix.RTM_GETLINK, 0, nl.NewRtAttr(key, nl.ZeroTerminated(name))))
+	return h.findLink(fmt.Sprintf("%q", name), func(n *netlink.Handle) (netlink.Link, error) { return n.LinkByName(name) })
 }
 
 // LinkByIndex finds a link by its index. The error wraps ErrNotFound if there is
@@ -108,85 +114,60 @@ func (h *Handle) LinkByIndex(index int) (Link, error) {
 	if index <= 0 {
 		return Link{}, fmt.Errorf("index %d: %w", index, ErrNotFound)
 	}
-	return h.findLink(fmt.Sprintf("index %d", index), LinkRequest(unix.RTM_GETLINK, index))
+	return h.findLink(fmt.Sprintf("index %d", index), func(n *netlink.Handle) (netlink.Link, error) { return n.LinkByIndex(index) })
 }
 
-func (h *Handle) findLink(what string, req *nl.NetlinkRequest) (l Link, err error) {
-	req.AddData(withoutStats())
-	payload, err := h.get(req)
+func (h *Handle) findLink(what string, find func(*netlink.Handle) (netlink.Link, error)) (Link, error) {
+	l, err := read(h, find)
 	switch {
-	case errors.Is(err, unix.ENODEV), errors.Is(err, unix.ERANGE), errors.Is(err, unix.EINVAL):
-		// ERANGE: longer than any name. EINVAL: an alternative name, which Linux before 5.5 does not have.
+	case errors.As(err, new(netlink.LinkNotFoundError)), errors.Is(err, unix.ERANGE): // ERANGE: longer than any name
 		return Link{}, fmt.Errorf("%s: %w", what, ErrNotFound)
-	case err == nil:
-		if l, err = parseLink(payload); err == nil {
-			return l, nil
-		}
+	case err != nil:
+		return Link{}, fmt.Errorf("look up link %s: %w", what, err)
 	}
-	return Link{}, fmt.Errorf("look up link %s: %w", what, err)
+	return toLink(l), nil
 }
 
 // Links lists the links of the namespace.
 func (h *Handle) Links() ([]Link, error) {
-	payloads, err := h.dump(LinkRequest(unix.RTM_GETLINK, 0, withoutStats()))
-	out := make([]Link, len(payloads))
-	for i := 0; i < len(payloads) && err == nil; i++ {
-		out[i], err = parseLink(payloads[i])
-	}
+	all, err := read(h, (*netlink.Handle).LinkList)
 	if err != nil {
 		return nil, fmt.Errorf("list links: %w", err)
+	}
+	out := make([]Link, len(all))
+	for i, l := range all {
+		out[i] = toLink(l)
 	}
 	return out, nil
 }
 
-// withoutStats leaves out the counters, half of the answer. In a list, any such
-// mask also makes the kernel look for the longest link first; without one it leaves
-// out links that do not fit, such as a macvlan with many source MACs.
-func withoutStats() *nl.RtAttr {
-	const skipStats = 1 << 3 // RTEXT_FILTER_SKIP_STATS of linux/rtnetlink.h
-	return u32(unix.IFLA_EXT_MASK, skipStats)
-}
-
-// LinkRequest builds a message (unix.RTM_...LINK) about the link of that index; 0
-// leaves the index open.
-func LinkRequest(kind, index int, attrs ...*nl.RtAttr) *nl.NetlinkRequest {
-	req := nl.NewNetlinkRequest(kind, 0)
-	msg := nl.NewIfInfomsg(unix.AF_UNSPEC)
-	msg.Index = int32(index)
-	req.AddData(msg)
-	for _, a := range attrs {
-		req.AddData(a)
+// BridgePort returns the options of a port of a bridge.
+func (h *Handle) BridgePort(index int) (netlink.Protinfo, error) {
+	options, err := read(h, func(n *netlink.Handle) (netlink.Protinfo, error) { return n.LinkGetProtinfo(ByIndex(index)) })
+	if err != nil {
+		return options, fmt.Errorf("read the options of bridge port %d: %w", index, err)
 	}
-	return req
+	return options, nil
 }
 
-// SetLink sets flags (unix.IFF_...) and attributes of a link.
-func (h *Handle) SetLink(index int, flags uint32, attrs ...*nl.RtAttr) error {
-	req := LinkRequest(unix.RTM_SETLINK, index, attrs...)
-	msg := req.Data[0].(*nl.IfInfomsg)
-	msg.Flags, msg.Change = flags, flags
-	return h.Execute(req)
+// Set calls a method of the library that takes only a link, such as (*netlink.Handle).LinkSetDown.
+func (h *Handle) Set(index int, method func(*netlink.Handle, netlink.Link) error) error {
+	return h.Do(func(n *netlink.Handle) error { return method(n, ByIndex(index)) })
 }
 
-// ClearFlags clears flags (unix.IFF_...) of a link.
-func (h *Handle) ClearFlags(index int, flags uint32) error {
-	req := LinkRequest(unix.RTM_SETLINK, index)
-	req.Data[0].(*nl.IfInfomsg).Change = flags
-	return h.Execute(req)
-}
-
-// SetUp brings a link up, and sets its alias and MAC unless they are empty, in one
-// message. With an alias, it also resets the link's group to the default one. A passthru
-// macvlan passes its MAC on to its parent. The error wraps ErrMACInUse if that is the reason.
-func (h *Handle) SetUp(index int, alias string, mac net.HardwareAddr) error {
-	var attrs []*nl.RtAttr
-	if alias != "" {
-		attrs = append(attrs, nl.NewRtAttr(unix.IFLA_IFALIAS, []byte(alias)), u32(unix.IFLA_GROUP, 0))
-	}
+// SetUp sets the MAC and the alias of a link unless they are empty, and then brings it up. See SetAlias. A
+// passthru macvlan passes its MAC on to its parent. The error wraps ErrMACInUse
+// if that is the reason.
+func (h *Handle) SetUp(index int, alias string, mac net.HardwareAddr) (err error) {
 	if mac != nil {
-		attrs = append(attrs, nl.NewRtAttr(unix.IFLA_ADDRESS, mac))
+		err = h.Do(func(n *netlink.Handle) error { return n.LinkSetHardwareAddr(ByIndex(index), mac) })
 	}
-	err := h.SetLink(index, unix.IFF_UP, attrs...)
+	if err == nil && alias != "" {
+		err = h.SetAlias(index, alias)
+	}
+	if err == nil {
+		err = h.Set(index, (*netlink.Handle).LinkSetUp)
+	}
 	if errors.Is(err, unix.EADDRINUSE) {
 		err = ErrMACInUse
 	}
@@ -196,33 +177,33 @@ func (h *Handle) SetUp(index int, alias string, mac net.HardwareAddr) error {
 	return nil
 }
 
-// SetMaster makes a link a port of a bridge; 0 removes it from its bridge.
-func (h *Handle) SetMaster(index, bridge int) error {
-	if err := h.SetLink(index, 0, u32(unix.IFLA_MASTER, bridge)); err != nil {
-		return fmt.Errorf("make link %d a port of bridge %d: %w", index, bridge, err)
+// SetAlias sets the alias of a link, and then resets its group to the default one.
+func (h *Handle) SetAlias(index int, alias string) error {
+	if err := h.Do(func(n *netlink.Handle) error { return n.LinkSetAlias(ByIndex(index), alias) }); err != nil {
+		return err
+	}
+	return h.Do(func(n *netlink.Handle) error { return n.LinkSetGroup(ByIndex(index), 0) })
+}
+
+// SetMAC sets the MAC of a link.
+func (h *Handle) SetMAC(index int, mac net.HardwareAddr) error {
+	if err := h.Do(func(n *netlink.Handle) error { return n.LinkSetHardwareAddr(ByIndex(index), mac) }); err != nil {
+		return fmt.Errorf("set MAC %s of link %d: %w", mac, index, err)
 	}
 	return nil
 }
 
-// SetPortOption sets an option (nl.IFLA_BRPORT_...) of a port of a bridge.
-func (h *Handle) SetPortOption(index, option int, on bool) error {
-	info := nl.NewRtAttr(unix.IFLA_PROTINFO|unix.NLA_F_NESTED, nil)
-	value := byte(0)
-	if on {
-		value = 1
-	}
-	info.AddRtAttr(option, []byte{value})
-	req := LinkRequest(unix.RTM_SETLINK, index, info)
-	req.Data[0].(*nl.IfInfomsg).Family = unix.AF_BRIDGE
-	if err := h.Execute(req); err != nil {
-		return fmt.Errorf("set option %d of bridge port %d: %w", option, index, err)
+// SetMaster makes a link a port of a bridge; 0 removes it from its bridge.
+func (h *Handle) SetMaster(index, bridge int) error {
+	if err := h.Do(func(n *netlink.Handle) error { return n.LinkSetMasterByIndex(ByIndex(index), bridge) }); err != nil {
+		return fmt.Errorf("make link %d a port of bridge %d: %w", index, bridge, err)
 	}
 	return nil
 }
 
 // SetMTU sets the MTU of a link.
 func (h *Handle) SetMTU(index, mtu int) error {
-	if err := h.SetLink(index, 0, u32(unix.IFLA_MTU, mtu)); err != nil {
+	if err := h.Do(func(n *netlink.Handle) error { return n.LinkSetMTU(ByIndex(index), mtu) }); err != nil {
 		return fmt.Errorf("set MTU %d of link %d: %w", mtu, index, err)
 	}
 	return nil
@@ -230,7 +211,7 @@ func (h *Handle) SetMTU(index, mtu int) error {
 
 // DeleteLink deletes a link, if it exists.
 func (h *Handle) DeleteLink(index int) error {
-	if err := h.Execute(LinkRequest(unix.RTM_DELLINK, index)); err != nil {
+	if err := h.Set(index, (*netlink.Handle).LinkDel); ignoreMissing(err) != nil {
 		return fmt.Errorf("delete link %d: %w", index, err)
 	}
 	return nil
@@ -238,18 +219,16 @@ func (h *Handle) DeleteLink(index int) error {
 
 // AddAltName gives a link an alternative name, which may be longer than MaxName.
 func (h *Handle) AddAltName(index int, name string) error {
-	return h.setAltName(unix.RTM_NEWLINKPROP, index, name)
+	return h.setAltName((*netlink.Handle).LinkAddAltName, index, name)
 }
 
 // DeleteAltName takes an alternative name from a link.
 func (h *Handle) DeleteAltName(index int, name string) error {
-	return h.setAltName(unix.RTM_DELLINKPROP, index, name)
+	return h.setAltName((*netlink.Handle).LinkDelAltName, index, name)
 }
 
-func (h *Handle) setAltName(kind, index int, name string) error {
-	names := nl.NewRtAttr(unix.IFLA_PROP_LIST|unix.NLA_F_NESTED, nil)
-	names.AddRtAttr(unix.IFLA_ALT_IFNAME, nl.ZeroTerminated(name))
-	if err := h.Execute(LinkRequest(kind, index, names)); err != nil {
+func (h *Handle) setAltName(method func(*netlink.Handle, netlink.Link, string) error, index int, name string) error {
+	if err := h.Do(func(n *netlink.Handle) error { return method(n, ByIndex(index), name) }); err != nil {
 		return fmt.Errorf("altname %q of link %d: %w", name, index, err)
 	}
 	return nil
@@ -261,160 +240,45 @@ func (h *Handle) IsParentIn(l Link, fd int) (bool, error) {
 	if l.ParentNetnsID == nil {
 		return false, nil
 	}
-	req := nl.NewNetlinkRequest(unix.RTM_GETNSID, 0)
-	req.AddData(nl.NewRtGenMsg())
-	req.AddData(u32(unix.NETNSA_FD, fd))
-	payload, err := h.get(req)
-	var id int32
-	if err == nil {
-		id, err = parseNetnsID(payload)
-	}
+	id, err := read(h, func(n *netlink.Handle) (int, error) { return n.GetNetNsIdByFd(fd) })
 	if err != nil {
 		return false, fmt.Errorf("find the ID of a network namespace: %w", err)
 	}
-	return id >= 0 && id == *l.ParentNetnsID, nil
+	return id >= 0 && id == int(*l.ParentNetnsID), nil
 }
 
-// parseNetnsID reads RTM_NEWNSID (linux/net_namespace.h); -1 for a namespace that
-// has no ID here, since no link leads there.
-func parseNetnsID(b []byte) (id int32, err error) {
-	if len(b) < unix.NLMSG_ALIGNTO {
-		return 0, ErrTruncated
-	}
-	id = unix.NETNSA_NSID_NOT_ASSIGNED
-	attrs, err := Attributes(b[unix.NLMSG_ALIGNTO:])
-	for _, a := range attrs {
-		if a.Type == unix.NETNSA_NSID {
-			id = int32(a.Int())
-		}
-	}
-	return id, err
-}
-
-// parseLink reads RTM_NEWLINK (linux/if_link.h).
-func parseLink(b []byte) (l Link, err error) {
-	if len(b) < unix.SizeofIfInfomsg {
-		return l, ErrTruncated
-	}
-	msg := nl.DeserializeIfInfomsg(b)
-	has := func(flag uint32) bool { return msg.Flags&flag != 0 }
-	l.Index, l.Up, l.Carrier, l.NoARP = int(msg.Index), has(unix.IFF_UP), has(unix.IFF_LOWER_UP), has(unix.IFF_NOARP)
-	l.Loopback, l.Promiscuous = has(unix.IFF_LOOPBACK), has(unix.IFF_PROMISC)
-	l.Ethernet = msg.Type == unix.ARPHRD_ETHER && !l.Loopback
-	l.Broadcast = has(unix.IFF_BROADCAST) && !has(unix.IFF_LOOPBACK|unix.IFF_POINTOPOINT|unix.IFF_NOARP)
-	const unknown, up = 0, 6 // IF_OPER_...
-	state := unknown
-	attrs, err := Attributes(b[unix.SizeofIfInfomsg:])
-	for _, a := range attrs {
-		switch a.Type {
-		case unix.IFLA_IFNAME:
-			l.Name = a.String()
-		case unix.IFLA_ADDRESS:
-			l.MAC = a.Value
-		case unix.IFLA_MTU:
-			l.MTU = a.Int()
-		case unix.IFLA_OPERSTATE:
-			state = a.Int()
-		case unix.IFLA_LINK:
-			l.Parent = a.Int()
-		case unix.IFLA_LINK_NETNSID:
-			id := int32(a.Int())
-			l.ParentNetnsID = &id
-		case unix.IFLA_GROUP:
-			l.Group = uint32(a.Int())
-		case unix.IFLA_MASTER:
-			l.Master = a.Int()
-		case unix.IFLA_IFALIAS:
-			l.Alias = a.String()
-		case unix.IFLA_EVENT:
-			l.NotifyPeers = a.Int() == unix.IFLA_EVENT_NOTIFY_PEERS
-		case unix.IFLA_PROP_LIST:
-			names, nerr := Attributes(a.Value)
-			err = errors.Join(err, nerr)
-			for _, n := range names {
-				if n.Type == unix.IFLA_ALT_IFNAME {
-					l.AltNames = append(l.AltNames, n.String())
-				}
-			}
-		case unix.IFLA_LINKINFO:
-			err = errors.Join(err, l.parseInfo(a.Value))
-		}
+func toLink(from netlink.Link) Link {
+	a := from.Attrs()
+	has := func(flags uint32) bool { return a.RawFlags&flags != 0 }
+	l := Link{
+		Name: a.Name, Index: a.Index, Kind: from.Type(), MTU: a.MTU, MAC: a.HardwareAddr, Alias: a.Alias, Group: a.Group,
+		Parent: a.ParentIndex, Master: a.MasterIndex, AltNames: a.AltNames,
+		Up: has(unix.IFF_UP), Carrier: has(unix.IFF_LOWER_UP), Loopback: has(unix.IFF_LOOPBACK),
+		Promiscuous: has(unix.IFF_PROMISC), NoARP: has(unix.IFF_NOARP), Ethernet: a.EncapType == "ether",
+		Broadcast: has(unix.IFF_BROADCAST) && !has(unix.IFF_LOOPBACK|unix.IFF_POINTOPOINT|unix.IFF_NOARP),
 	}
 	// The state is unknown until the first change of the carrier has been handled. A veth has one when it is created.
-	l.Operational = l.Carrier && (state == up || state == unknown && l.Kind != "veth")
-	return l, err
-}
-
-// parseInfo reads IFLA_LINKINFO, in which a kind stands before its data.
-func (l *Link) parseInfo(b []byte) error {
-	master := ""
-	info, err := Attributes(b)
-	for _, a := range info {
-		switch a.Type {
-		case unix.IFLA_INFO_KIND:
-			l.Kind = a.String()
-		case unix.IFLA_INFO_SLAVE_KIND:
-			master = a.String()
-		case unix.IFLA_INFO_DATA, unix.IFLA_INFO_SLAVE_DATA:
-			data, derr := Attributes(a.Value)
-			err = errors.Join(err, derr)
-			for _, d := range data {
-				if a.Type == unix.IFLA_INFO_DATA {
-					err = errors.Join(err, l.setData(d))
-				} else if master == "bridge" {
-					l.setPortOption(d)
-				}
-			}
-		}
+	l.Operational = l.Carrier && (a.OperState == netlink.OperUp || a.OperState == netlink.OperUnknown && l.Kind != "veth")
+	if a.NetNsID != -1 {
+		l.ParentNetnsID = new(int32(a.NetNsID))
 	}
-	return err
-}
-
-// setPortOption sets an option of a port of a bridge.
-func (l *Link) setPortOption(a Attribute) {
-	switch a.Type {
-	case nl.IFLA_BRPORT_MODE:
-		l.Hairpin = a.Int() != 0
-	case nl.IFLA_BRPORT_NEIGH_SUPPRESS:
-		l.NeighSuppress = a.Int() != 0
-	case nl.IFLA_BRPORT_LEARNING:
-		l.Learning = a.Int() != 0
+	switch from := from.(type) {
+	case *netlink.Device:
+		l.Kind = ""
+	case *netlink.Tuntap:
+		l.Kind = "tun"
+	case *netlink.Macvlan:
+		l.Mode = nameOf(MacvlanModes, from.Mode)
+		l.SourceMACs = append(l.SourceMACs, from.MACAddrs...)
+	case *netlink.IPVlan:
+		l.Mode, l.Flag = nameOf(IpvlanModes, from.Mode), nameOf(IpvlanFlags, from.Flag)
+	case *netlink.IPVtap:
+		l.Mode, l.Flag = nameOf(IpvlanModes, from.Mode), nameOf(IpvlanFlags, from.Flag)
+	case *netlink.Vlan:
+		l.VLAN = from.VlanId
+	case *netlink.Vxlan:
+		l.VNI, l.VXLANPort, l.VTEP, l.VXLANLearning = from.VxlanId, from.Port, toAddr(from.SrcAddr), from.Learning
+		l.Parent = from.VtepDevIndex
 	}
-}
-
-// setData sets what an attribute of IFLA_INFO_DATA says of a link of this kind.
-func (l *Link) setData(a Attribute) (err error) {
-	type key struct {
-		kind string
-		attr int
-	}
-	switch (key{l.Kind, int(a.Type)}) {
-	case key{"macvlan", nl.IFLA_MACVLAN_MODE}:
-		l.Mode = nameOf(MacvlanModes, a.Int())
-	case key{"macvlan", nl.IFLA_MACVLAN_MACADDR_DATA}:
-		var macs []Attribute
-		macs, err = Attributes(a.Value)
-		for _, m := range macs {
-			l.SourceMACs = append(l.SourceMACs, m.Value)
-		}
-	case key{"ipvlan", nl.IFLA_IPVLAN_MODE}, key{"ipvtap", nl.IFLA_IPVLAN_MODE}:
-		l.Mode = nameOf(IpvlanModes, a.Int())
-	case key{"ipvlan", nl.IFLA_IPVLAN_FLAG}, key{"ipvtap", nl.IFLA_IPVLAN_FLAG}:
-		l.Flag = nameOf(IpvlanFlags, a.Int())
-	case key{"vlan", nl.IFLA_VLAN_ID}:
-		l.VLAN = a.Int()
-	case key{"vxlan", nl.IFLA_VXLAN_ID}:
-		l.VNI = a.Int()
-	case key{"vxlan", nl.IFLA_VXLAN_LOCAL}, key{"vxlan", nl.IFLA_VXLAN_LOCAL6}:
-		l.VTEP = a.addr()
-	case key{"vxlan", nl.IFLA_VXLAN_LEARNING}:
-		l.VXLANLearning = a.Int() != 0
-	case key{"vxlan", nl.IFLA_VXLAN_PORT}:
-		if len(a.Value) == 2 {
-			l.VXLANPort = int(a.Value[0])<<8 | int(a.Value[1]) // big endian
-		}
-	case key{"vxlan", nl.IFLA_VXLAN_LINK}: // it has no IFLA_LINK
-		l.Parent = a.Int()
-	}
-	return err
+	return l
 }

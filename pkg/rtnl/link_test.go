@@ -6,13 +6,11 @@ import (
 	"net"
 	"net/netip"
 	"os"
-	"slices"
 	"strings"
 	"testing"
 
 	"github.com/google/go-cmp/cmp"
 	"github.com/vishvananda/netlink"
-	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
 
 	"github.com/underlay-cni/underlay/pkg/testutil"
@@ -45,10 +43,6 @@ func TestByName(t *testing.T) {
 		case tt.err == "" && l.Name != "eth1":
 			t.Errorf("%q is %q, want eth1", tt.name, l.Name)
 		}
-	}
-	// Linux before 5.5 ignores alternative names in a request, and so finds neither a name nor an index.
-	if _, err := s.h.findLink("nameless", LinkRequest(unix.RTM_GETLINK, 0)); !errors.Is(err, ErrNotFound) {
-		t.Errorf("without a name: %v", err)
 	}
 }
 
@@ -89,8 +83,8 @@ link set lo down`)
 	}
 	testutil.Eventually(t, "eth1 is operational", func() bool { return s.link(t, "eth1").Operational })
 	want := []Link{
-		{Name: "lo", Index: 1, MTU: 65536, MAC: make(net.HardwareAddr, 6), Loopback: true},
-		{Name: "eth1", Index: index["eth1"], Kind: "veth", MTU: 1400, MAC: mac(7), Alias: "an-alias", Up: true, Carrier: true, Operational: true, Parent: index["wire"], Master: index["br0"], Hairpin: true, NeighSuppress: true, Learning: true, AltNames: []string{"one", "two"}, Ethernet: true, Broadcast: true},
+		{Name: "lo", Index: 1, MTU: 65536, Loopback: true},
+		{Name: "eth1", Index: index["eth1"], Kind: "veth", MTU: 1400, MAC: mac(7), Alias: "an-alias", Up: true, Carrier: true, Operational: true, Parent: index["wire"], Master: index["br0"], AltNames: []string{"one", "two"}, Ethernet: true, Broadcast: true},
 		{
 			Name: "child", Index: index["child"], Kind: "macvlan", MTU: 1500, MAC: mac(8), Parent: index["wire"],
 			Mode: "source", SourceMACs: []net.HardwareAddr{mac(1)}, Ethernet: true, Broadcast: true,
@@ -102,6 +96,9 @@ link set lo down`)
 		if diff := cmp.Diff(w, s.link(t, w.Name), equate); diff != "" {
 			t.Errorf("%s (-want +got):\n%s", w.Name, diff)
 		}
+	}
+	if port, err := s.h.BridgePort(index["eth1"]); err != nil || !port.Hairpin || !port.NeighSuppress || !port.Learning {
+		t.Errorf("options of the port: %v, %v", port, err)
 	}
 }
 
@@ -131,13 +128,6 @@ func TestList(t *testing.T) {
 	}
 	if diff := cmp.Diff(want, got); diff != "" || len(got) != len(all) {
 		t.Errorf("%d links (-want +got):\n%s", len(all), diff)
-	}
-
-	// The list came in several messages, because one has 32 KiB at most.
-	payloads, err := s.h.dump(LinkRequest(unix.RTM_GETLINK, 0, withoutStats()))
-	must(t, err)
-	if octets := len(slices.Concat(payloads...)); octets < 64<<10 {
-		t.Errorf("the list has %d octets, too few for this test", octets)
 	}
 }
 
@@ -226,10 +216,10 @@ func TestOpen(t *testing.T) {
 	here, there := newSpace(t), newSpace(t)
 	here.ip(t, "link add here type bridge")
 	there.ip(t, "link add there type bridge")
-	var got [3]string
+	var got [2]string
 	must(t, there.ns.Do(func() error {
 		// OpenAt opens a socket in another namespace without moving the thread there.
-		for i, open := range []func() (*Handle, error){Open, func() (*Handle, error) { return OpenAt(here.ns.Fd()) }, here.h.OpenHere} {
+		for i, open := range []func() (*Handle, error){Open, func() (*Handle, error) { return OpenAt(here.ns.Fd()) }} {
 			h, err := open()
 			if err != nil {
 				return err
@@ -243,7 +233,7 @@ func TestOpen(t *testing.T) {
 		}
 		return nil
 	}))
-	if want := [3]string{"there", "here", "there"}; got != want {
+	if want := [2]string{"there", "here"}; got != want {
 		t.Errorf("got %q, want %q", got, want)
 	}
 	null, err := os.Open(os.DevNull)
@@ -251,20 +241,4 @@ func TestOpen(t *testing.T) {
 	defer null.Close()
 	_, err = OpenAt(int(null.Fd()))
 	wantError(t, err, "enter netns: invalid argument")
-}
-
-// The numbers match those of the kernel in the netlink library.
-func TestModes(t *testing.T) {
-	t.Parallel()
-	want := []map[string]uint32{
-		{"private": nl.MACVLAN_MODE_PRIVATE, "vepa": nl.MACVLAN_MODE_VEPA, "bridge": nl.MACVLAN_MODE_BRIDGE, "passthru": nl.MACVLAN_MODE_PASSTHRU, "source": nl.MACVLAN_MODE_SOURCE},
-		{"l2": uint32(netlink.IPVLAN_MODE_L2), "l3": uint32(netlink.IPVLAN_MODE_L3), "l3s": uint32(netlink.IPVLAN_MODE_L3S)},
-		{"bridge": uint32(netlink.IPVLAN_FLAG_BRIDGE), "private": uint32(netlink.IPVLAN_FLAG_PRIVATE), "vepa": uint32(netlink.IPVLAN_FLAG_VEPA)},
-	}
-	if diff := cmp.Diff(want, []map[string]uint32{MacvlanModes, IpvlanModes, IpvlanFlags}); diff != "" {
-		t.Errorf("(-want +got):\n%s", diff)
-	}
-	if got := nameOf(MacvlanModes, 4|2); got != "" {
-		t.Errorf("two modes at once are %q", got)
-	}
 }

@@ -2,12 +2,14 @@ package rtnl
 
 import (
 	"context"
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"net"
 	"net/netip"
+	"slices"
+	"syscall"
 
+	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
 )
@@ -31,21 +33,23 @@ type Neigh struct {
 
 // Neighs lists the neighbours of a link.
 func (h *Handle) Neighs(index int) ([]Neigh, error) {
-	req := nl.NewNetlinkRequest(unix.RTM_GETNEIGH, 0)
-	req.AddData(ndMsg{})
+	req := nl.NewNetlinkRequest(unix.RTM_GETNEIGH, unix.NLM_F_DUMP)
+	req.AddData(&netlink.Ndmsg{})
 	req.AddData(u32(unix.NDA_IFINDEX, index))
 	return h.neighs(req, index)
 }
 
 // FDB lists the FDB entries of a link.
 func (h *Handle) FDB(index int) ([]Neigh, error) {
-	req := nl.NewNetlinkRequest(unix.RTM_GETNEIGH, 0)
-	req.AddData(ndMsg{Family: unix.AF_BRIDGE, Index: index})
+	req := nl.NewNetlinkRequest(unix.RTM_GETNEIGH, unix.NLM_F_DUMP)
+	req.AddData(&netlink.Ndmsg{Family: unix.AF_BRIDGE, Index: uint32(index)})
 	return h.neighs(req, index)
 }
 
+// neighs has the kernel select the entries of a link. The library's NeighList reads those of all links, so the time of
+// a sync would grow with the square of the number of segments.
 func (h *Handle) neighs(req *nl.NetlinkRequest, index int) ([]Neigh, error) {
-	payloads, err := h.dump(req)
+	payloads, err := h.query(req)
 	out := make([]Neigh, 0, len(payloads))
 	for i := 0; i < len(payloads) && err == nil; i++ {
 		var n Neigh
@@ -73,8 +77,8 @@ func (h *Handle) PermanentNeighs(index int) (out []Neigh, err error) {
 
 // SetNeigh makes the neighbour at an address of a link permanent.
 func (h *Handle) SetNeigh(index int, addr netip.Addr, mac net.HardwareAddr) error {
-	n := Neigh{Family: family(addr), Index: index, Dst: addr, LLAddr: mac, State: unix.NUD_PERMANENT}
-	if err := h.Execute(NeighRequest(unix.RTM_NEWNEIGH, unix.NLM_F_CREATE|unix.NLM_F_REPLACE, n)); err != nil {
+	entry := &netlink.Neigh{LinkIndex: index, IP: addr.AsSlice(), HardwareAddr: mac, State: unix.NUD_PERMANENT}
+	if err := h.Do(func(n *netlink.Handle) error { return n.NeighSet(entry) }); err != nil {
 		return fmt.Errorf("set neighbour %s lladdr %s: %w", addr, mac, err)
 	}
 	return nil
@@ -82,8 +86,8 @@ func (h *Handle) SetNeigh(index int, addr netip.Addr, mac net.HardwareAddr) erro
 
 // DeleteNeigh deletes the neighbour at an address of a link, if it is there.
 func (h *Handle) DeleteNeigh(index int, addr netip.Addr) error {
-	n := Neigh{Family: family(addr), Index: index, Dst: addr, State: unix.NUD_PERMANENT}
-	if err := h.Execute(NeighRequest(unix.RTM_DELNEIGH, 0, n)); err != nil {
+	entry := &netlink.Neigh{LinkIndex: index, IP: addr.AsSlice()}
+	if err := h.Do(func(n *netlink.Handle) error { return n.NeighDel(entry) }); ignoreMissing(err) != nil {
 		return fmt.Errorf("delete neighbour %s: %w", addr, err)
 	}
 	return nil
@@ -93,15 +97,14 @@ func (h *Handle) DeleteNeigh(index int, addr netip.Addr) error {
 // command is `bridge fdb add MAC dev LINK self permanent`. The error wraps ErrMACInUse if the link receives them already, such as for a macvlan.
 // It wraps ErrFilterFull if the link has to be promiscuous instead.
 func (h *Handle) AddReceivedMAC(index int, mac net.HardwareAddr) error {
-	entry := receivedMAC(index, mac)
-	flags := unix.NLM_F_CREATE | unix.NLM_F_EXCL
-	switch known, err := h.bridgeEntry(entry); {
+	add := (*netlink.Handle).NeighAdd
+	switch known, err := h.bridgeEntry(index, mac); {
 	case err == nil && known.State&fixed != 0:
 		return fmt.Errorf("receive frames for %s on link %d: %w", mac, index, ErrMACInUse)
 	case err == nil, errors.Is(err, unix.ENOENT): // the bridge may have learned the MAC at a port, perhaps in a VLAN
-		flags = unix.NLM_F_CREATE | unix.NLM_F_REPLACE
+		add = (*netlink.Handle).NeighSet
 	}
-	err := h.Execute(NeighRequest(unix.RTM_NEWNEIGH, flags, entry))
+	err := h.Do(func(n *netlink.Handle) error { return add(n, receivedMAC(index, mac)) })
 	switch {
 	case errors.Is(err, unix.EEXIST):
 		err = ErrMACInUse
@@ -115,33 +118,33 @@ func (h *Handle) AddReceivedMAC(index int, mac net.HardwareAddr) error {
 }
 
 // bridgeEntry returns what the FDB of a bridge has for a MAC. The error wraps ENOENT if it has nothing, and is another one if the link is no
-// bridge.
-func (h *Handle) bridgeEntry(n Neigh) (Neigh, error) {
-	n.State = 0 // the kernel refuses another one
-	payload, err := h.get(NeighRequest(unix.RTM_GETNEIGH, 0, n))
+// bridge. The library can only list the whole FDB, which has an entry for each machine on the network.
+func (h *Handle) bridgeEntry(index int, mac net.HardwareAddr) (Neigh, error) {
+	n := Neigh{Family: unix.AF_BRIDGE, Index: index, LLAddr: mac, Flags: unix.NTF_SELF}
+	payloads, err := h.query(NeighRequest(unix.RTM_GETNEIGH, 0, n))
 	if err != nil {
 		return n, err
 	}
-	return parseNeigh(payload)
+	return parseNeigh(payloads[0])
 }
 
 // DeleteReceivedMAC undoes AddReceivedMAC.
 func (h *Handle) DeleteReceivedMAC(index int, mac net.HardwareAddr) error {
-	err := h.Execute(NeighRequest(unix.RTM_DELNEIGH, 0, receivedMAC(index, mac)))
-	if err != nil && !errors.Is(err, unix.EOPNOTSUPP) { // else the link is promiscuous
+	err := h.Do(func(n *netlink.Handle) error { return n.NeighDel(receivedMAC(index, mac)) })
+	if ignoreMissing(err) != nil && !errors.Is(err, unix.EOPNOTSUPP) { // else the link is promiscuous
 		return fmt.Errorf("stop receiving frames for %s on link %d: %w", mac, index, err)
 	}
 	return nil
 }
 
-func receivedMAC(index int, mac net.HardwareAddr) Neigh {
-	return Neigh{Family: unix.AF_BRIDGE, Index: index, LLAddr: mac, State: unix.NUD_PERMANENT, Flags: unix.NTF_SELF}
+func receivedMAC(index int, mac net.HardwareAddr) *netlink.Neigh {
+	return &netlink.Neigh{Family: unix.AF_BRIDGE, LinkIndex: index, HardwareAddr: mac, State: unix.NUD_PERMANENT, Flags: unix.NTF_SELF}
 }
 
-// NeighRequest builds a message, unix.RTM_NEWNEIGH or RTM_DELNEIGH.
+// NeighRequest builds a message for Batch, unix.RTM_NEWNEIGH or RTM_DELNEIGH.
 func NeighRequest(kind, flags int, n Neigh) *nl.NetlinkRequest {
 	req := nl.NewNetlinkRequest(kind, flags)
-	req.AddData(ndMsg(n))
+	req.AddData(&netlink.Ndmsg{Family: n.Family, Index: uint32(n.Index), State: n.State, Flags: n.Flags})
 	if n.Dst.IsValid() {
 		req.AddData(nl.NewRtAttr(unix.NDA_DST, n.Dst.AsSlice()))
 	}
@@ -151,40 +154,23 @@ func NeighRequest(kind, flags int, n Neigh) *nl.NetlinkRequest {
 	return req
 }
 
-// ndMsg serializes the fixed part of a Neigh, struct ndmsg of linux/neighbour.h.
-type ndMsg Neigh
-
-func (m ndMsg) Len() int { return unix.SizeofNdMsg }
-
-func (m ndMsg) Serialize() []byte {
-	b := make([]byte, unix.SizeofNdMsg)
-	b[0], b[10] = m.Family, m.Flags
-	binary.NativeEndian.PutUint32(b[4:], uint32(m.Index))
-	binary.NativeEndian.PutUint16(b[8:], m.State)
-	return b
-}
-
 // parseNeigh reads RTM_NEWNEIGH.
-func parseNeigh(b []byte) (n Neigh, err error) {
-	if len(b) < unix.SizeofNdMsg {
-		return n, ErrTruncated
+func parseNeigh(b []byte) (Neigh, error) {
+	from, err := netlink.NeighDeserialize(b)
+	if err != nil {
+		return Neigh{}, err
 	}
-	n = Neigh{Family: b[0], Index: int(binary.NativeEndian.Uint32(b[4:])), State: binary.NativeEndian.Uint16(b[8:]), Flags: b[10]}
-	attrs, err := Attributes(b[unix.SizeofNdMsg:])
-	for _, a := range attrs {
-		switch a.Type {
-		case unix.NDA_DST:
-			n.Dst = a.addr()
-		case unix.NDA_LLADDR:
-			n.LLAddr = a.Value
-		case unix.NDA_MASTER:
-			n.Master = a.Int()
-		case unix.NDA_VLAN:
-			n.VLAN = a.Int()
-		case unix.NDA_PORT, unix.NDA_VNI, unix.NDA_IFINDEX:
-			n.OwnRemote = n.Family == unix.AF_BRIDGE
-		}
+	n := Neigh{
+		Family: uint8(from.Family), Index: from.LinkIndex, Dst: toAddr(from.IP), LLAddr: from.HardwareAddr,
+		State: uint16(from.State), Flags: uint8(from.Flags), Master: from.MasterIndex, VLAN: from.Vlan,
 	}
+	if n.Family != unix.AF_BRIDGE {
+		return n, nil
+	}
+	attrs, err := nl.ParseRouteAttr(b[unix.SizeofNdMsg:]) // the library leaves the port and the interface out
+	n.OwnRemote = slices.ContainsFunc(attrs, func(a syscall.NetlinkRouteAttr) bool {
+		return a.Attr.Type == unix.NDA_PORT || a.Attr.Type == unix.NDA_VNI || a.Attr.Type == unix.NDA_IFINDEX
+	})
 	return n, err
 }
 

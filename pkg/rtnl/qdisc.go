@@ -11,6 +11,9 @@ import (
 // SetRate limits what a link sends, with a token bucket filter (tc-tbf). rate is in bytes per second, burst in bytes. Runtimes
 // request bursts of up to 2 GB, so SetRate limits them to 100 ms at this rate. Packets are dropped if they would wait 25 ms longer
 // than a burst takes.
+//
+// The library's Tbf gives the burst as a time, of which the kernel takes 4 s at most. Below 3 kbit/s, no packet of
+// 1,500 bytes would pass.
 func (h *Handle) SetRate(index int, rate, burst uint64) error {
 	const (
 		ethernet  = 1         // TC_LINKLAYER_ETHERNET: the kernel needs no table of rates

@@ -3,9 +3,11 @@ package rtnl
 import (
 	"errors"
 	"fmt"
+	"net"
 	"net/netip"
 	"slices"
 
+	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
 )
@@ -37,8 +39,7 @@ type Route struct {
 	// Scope is a unix.RT_SCOPE_... of a new IPv4 route; nil takes "link" without Via,
 	// else "global". It is not read.
 	Scope *int
-	// Multipath: the route has several next hops, or is one that the kernel keeps as
-	// an object of its own (`ip nexthop`). Only read.
+	// Multipath: the route has several next hops. Only read.
 	Multipath bool
 }
 
@@ -55,7 +56,7 @@ var ErrRouteExists = errors.New("there is another route to it")
 // AddRoute adds a route beside others to the same destination, unless it is there:
 // a second default route does not replace the first.
 func (h *Handle) AddRoute(r Route) error {
-	err := h.setRoute("add", unix.NLM_F_CREATE, r)
+	err := h.setRoute("add", (*netlink.Handle).RouteAddEcmp, r)
 	if errors.Is(err, unix.EEXIST) {
 		return nil
 	}
@@ -65,7 +66,7 @@ func (h *Handle) AddRoute(r Route) error {
 // InsertRoute adds a route unless there is another one to the same destination. Then
 // the error wraps ErrRouteExists.
 func (h *Handle) InsertRoute(r Route) error {
-	err := h.setRoute("add", unix.NLM_F_CREATE|unix.NLM_F_EXCL, r)
+	err := h.setRoute("add", (*netlink.Handle).RouteAdd, r)
 	if errors.Is(err, unix.EEXIST) {
 		return fmt.Errorf("add route %s: %w", r, ErrRouteExists)
 	}
@@ -74,14 +75,14 @@ func (h *Handle) InsertRoute(r Route) error {
 
 // ReplaceRoute adds a route. It replaces one with the same destination and metric, even that of another link.
 func (h *Handle) ReplaceRoute(r Route) error {
-	return h.setRoute("replace", unix.NLM_F_CREATE|unix.NLM_F_REPLACE, r)
+	return h.setRoute("replace", (*netlink.Handle).RouteReplace, r)
 }
 
-func (h *Handle) setRoute(what string, flags int, r Route) (err error) {
+func (h *Handle) setRoute(what string, method func(*netlink.Handle, *netlink.Route) error, r Route) (err error) {
 	if r.Via.IsValid() && r.Via.Is4() != r.Dst.Addr().Is4() {
 		err = errors.New("the gateway is of another address family")
 	} else {
-		err = h.Execute(RouteRequest(unix.RTM_NEWROUTE, flags, r))
+		err = h.Do(func(n *netlink.Handle) error { return method(n, r.toLibrary(r.scope())) })
 	}
 	if err != nil {
 		return fmt.Errorf("%s route %s: %w", what, r, err)
@@ -91,22 +92,42 @@ func (h *Handle) setRoute(what string, flags int, r Route) (err error) {
 
 // DeleteRoute deletes a route, if it is there. Zero fields of r match any value, except that Table 0 is the main table, and TOS has to be equal.
 func (h *Handle) DeleteRoute(r Route) error {
-	if err := h.Execute(RouteRequest(unix.RTM_DELROUTE, 0, r)); err != nil {
+	err := h.Do(func(n *netlink.Handle) error { return n.RouteDel(r.toLibrary(netlink.SCOPE_NOWHERE)) }) // any scope
+	if ignoreMissing(err) != nil {
 		return fmt.Errorf("delete route %s: %w", r.Dst, err)
 	}
 	return nil
 }
 
-// RouteRequest builds a message, unix.RTM_NEWROUTE or RTM_DELROUTE, about a route.
-func RouteRequest(kind, flags int, r Route) *nl.NetlinkRequest {
-	msg := nl.NewRtMsg()
+// scope is that of a new route.
+func (r Route) scope() netlink.Scope {
 	switch {
-	case kind == unix.RTM_DELROUTE:
-		msg = nl.NewRtDelMsg()
 	case r.Scope != nil:
-		msg.Scope = uint8(*r.Scope)
+		return netlink.Scope(*r.Scope)
 	case !r.Via.IsValid() && r.Type <= unix.RTN_UNICAST:
-		msg.Scope = unix.RT_SCOPE_LINK
+		return netlink.SCOPE_LINK
+	}
+	return netlink.SCOPE_UNIVERSE
+}
+
+func (r Route) toLibrary(scope netlink.Scope) *netlink.Route {
+	to := &netlink.Route{
+		Dst: toIPNet(r.Dst.Masked()), Gw: r.Via.AsSlice(), Src: r.Src.AsSlice(), LinkIndex: r.Index, Scope: scope,
+		Type: int(r.Type), Priority: r.Metric, MTU: r.MTU, AdvMSS: r.AdvMSS, Table: r.Table,
+		Protocol: netlink.RouteProtocol(r.Protocol), Tos: int(r.TOS),
+	}
+	if r.Onlink {
+		to.SetFlag(netlink.FLAG_ONLINK)
+	}
+	return to
+}
+
+// RouteRequest builds a message for Batch, unix.RTM_NEWROUTE or RTM_DELROUTE. It leaves AdvMSS out.
+func RouteRequest(kind, flags int, r Route) *nl.NetlinkRequest {
+	msg := nl.NewRtDelMsg()
+	if kind == unix.RTM_NEWROUTE {
+		msg = nl.NewRtMsg()
+		msg.Scope = uint8(r.scope())
 	}
 	msg.Family, msg.Dst_len, msg.Tos = family(r.Dst.Addr()), uint8(r.Dst.Bits()), r.TOS
 	if r.Protocol != 0 {
@@ -139,15 +160,8 @@ func RouteRequest(kind, flags int, r Route) *nl.NetlinkRequest {
 		msg.Table = unix.RT_TABLE_UNSPEC // it has one octet; the attribute has four
 		req.AddData(u32(unix.RTA_TABLE, r.Table))
 	}
-	if r.MTU != 0 || r.AdvMSS != 0 {
-		metrics := nl.NewRtAttr(unix.RTA_METRICS, nil)
-		if r.MTU != 0 {
-			metrics.AddRtAttr(unix.RTAX_MTU, nl.Uint32Attr(uint32(r.MTU)))
-		}
-		if r.AdvMSS != 0 {
-			metrics.AddRtAttr(unix.RTAX_ADVMSS, nl.Uint32Attr(uint32(r.AdvMSS)))
-		}
-		req.AddData(metrics)
+	if r.MTU != 0 {
+		req.AddData(nl.NewRtAttr(unix.RTA_METRICS, u32(unix.RTAX_MTU, r.MTU).Serialize()))
 	}
 	return req
 }
@@ -181,28 +195,25 @@ func (h *Handle) ListRoutes(protocol uint8, table int) (out []Route, err error) 
 
 // listRoutes appends the routes of a family to out.
 func (h *Handle) listRoutes(out []Route, family, protocol uint8, table int) ([]Route, error) {
-	req := nl.NewNetlinkRequest(unix.RTM_GETROUTE, 0)
-	req.AddData(&nl.RtMsg{RtMsg: unix.RtMsg{Family: family, Protocol: protocol}})
-	if table != 0 {
-		req.AddData(u32(unix.RTA_TABLE, table))
+	filter, mask := &netlink.Route{Table: table, Protocol: netlink.RouteProtocol(protocol)}, netlink.RT_FILTER_TABLE
+	if protocol != 0 {
+		mask |= netlink.RT_FILTER_PROTOCOL
 	}
-	payloads, err := h.dump(req)
-	if errors.Is(err, unix.ENOENT) || errors.Is(err, unix.EAFNOSUPPORT) || errors.Is(err, unix.EOPNOTSUPP) {
+	all, err := read(h, func(n *netlink.Handle) ([]Route, error) {
+		all := out
+		err := n.RouteListFilteredIter(int(family), filter, mask, func(r netlink.Route) bool {
+			all = append(all, toRoutes(r)...)
+			return true
+		})
+		return all, err
+	})
+	if isAny(err, unix.ENOENT, unix.EAFNOSUPPORT, unix.EOPNOTSUPP) {
 		return out, nil // there is no such table yet, or no IPv6
-	}
-	out = slices.Grow(out, len(payloads))
-	for i := 0; i < len(payloads) && err == nil; i++ {
-		n := len(out)
-		out, err = appendRoute(out, payloads[i])
-		// Kernels before 4.20 do not filter.
-		if len(out) > n && (out[n].Dst.Addr().Is4() != (family == unix.AF_INET) || protocol != 0 && out[n].Protocol != protocol || table != 0 && out[n].Table != table) {
-			out = out[:n]
-		}
 	}
 	if err != nil {
 		return nil, fmt.Errorf("list routes: %w", err)
 	}
-	return out, nil
+	return all, nil
 }
 
 // DefaultRoutes lists the default routes of IPv4 or IPv6 by a link, that of the lowest
@@ -266,24 +277,17 @@ type Path struct {
 // RouteGet looks up the path to an address, as `ip route get` does. from is the source address that the host sends from, which rules may
 // select by; the zero value leaves it to the kernel. Unless oif is 0, packets have to leave by the link of that index.
 func (h *Handle) RouteGet(addr, from netip.Addr, oif int) (p Path, err error) {
-	req := nl.NewNetlinkRequest(unix.RTM_GETROUTE, 0)
-	req.AddData(&nl.RtMsg{RtMsg: unix.RtMsg{Family: family(addr), Dst_len: uint8(addr.BitLen()), Src_len: uint8(from.BitLen())}})
-	req.AddData(nl.NewRtAttr(unix.RTA_DST, addr.AsSlice()))
-	if from.IsValid() {
-		req.AddData(nl.NewRtAttr(unix.RTA_SRC, from.AsSlice()))
-	}
-	if oif != 0 {
-		req.AddData(u32(unix.RTA_OIF, oif))
-	}
-	payload, err := h.get(req)
-	if errors.Is(err, unix.ENETUNREACH) || errors.Is(err, unix.EHOSTUNREACH) {
+	var found []netlink.Route
+	// On a socket with strict checks, the kernel refuses a flag that the library sets for IPv6.
+	err = h.useNewSocket(func(n *netlink.Handle) error {
+		found, err = n.RouteGetWithOptions(addr.AsSlice(), &netlink.RouteGetOptions{SrcAddr: from.AsSlice(), OifIndex: oif})
+		return err
+	})
+	if isAny(err, unix.ENETUNREACH, unix.EHOSTUNREACH) {
 		return Path{}, nil
 	}
-	var r Route
-	if err == nil {
-		r, _, err = parseNextHop(payload)
-	}
-	if err == nil {
+	if err == nil && len(found) > 0 {
+		r := toRoutes(found[0])[0]
 		p = Path{Local: r.Type == unix.RTN_LOCAL, Connected: r.Type == unix.RTN_UNICAST && !r.Via.IsValid(), Via: r.Via}
 		if r.Index != 0 && !p.Local {
 			p.Link, err = h.LinkByIndex(r.Index)
@@ -295,90 +299,33 @@ func (h *Handle) RouteGet(addr, from netip.Addr, oif int) (p Path, err error) {
 	return p, nil
 }
 
-// appendRoute reads RTM_NEWROUTE (linux/rtnetlink.h), and appends a Route for each next hop;
-// none for an entry of the routing cache.
-func appendRoute(out []Route, b []byte) ([]Route, error) {
-	r, hops, err := parseNextHop(b)
-	switch {
-	case err != nil, nl.DeserializeRtMsg(b).Flags&unix.RTM_F_CLONED != 0, !r.Dst.IsValid():
-		return out, err
-	case hops == nil:
-		return append(out, r), nil
+// toRoutes returns a Route for each next hop.
+func toRoutes(from netlink.Route) []Route {
+	dst := toAddr(from.Dst.IP)
+	if from.Family == unix.AF_INET {
+		dst = dst.Unmap()
 	}
-	for len(hops) >= unix.SizeofRtNexthop {
-		hop := nl.DeserializeRtNexthop(hops)
-		size := int(hop.RtNexthop.Len)
-		if size < unix.SizeofRtNexthop || size > len(hops) {
-			return out, ErrTruncated
-		}
-		attrs, err := Attributes(hops[unix.SizeofRtNexthop:size])
-		if err != nil {
-			return out, err
-		}
-		one := r
-		one.Index = int(hop.Ifindex)
-		for _, a := range attrs {
-			one.readVia(a)
-		}
-		out = append(out, one)
-		hops = hops[min(len(hops), align(size)):]
+	bits, _ := from.Dst.Mask.Size()
+	r := Route{
+		Dst: netip.PrefixFrom(dst, bits), Type: uint8(from.Type), Via: gateway(from.Gw, from.Via), Index: from.LinkIndex,
+		Onlink: from.Flags&unix.RTNH_F_ONLINK != 0, Src: toAddr(from.Src), Metric: from.Priority, MTU: from.MTU,
+		AdvMSS: from.AdvMSS, Table: from.Table, Protocol: uint8(from.Protocol), TOS: uint8(from.Tos),
 	}
-	return out, nil
+	if len(from.MultiPath) == 0 {
+		return []Route{r}
+	}
+	out := make([]Route, len(from.MultiPath))
+	for i, hop := range from.MultiPath {
+		r.Multipath, r.Index, r.Via = true, hop.LinkIndex, gateway(hop.Gw, hop.Via)
+		out[i] = r
+	}
+	return out
 }
 
-// parseNextHop reads a route but for its list of next hops, if it has one.
-func parseNextHop(b []byte) (r Route, hops []byte, err error) {
-	if len(b) < unix.SizeofRtMsg {
-		return r, nil, ErrTruncated
+// gateway returns the address of a next hop. The library has it in via if it is of another family than the route.
+func gateway(gw net.IP, via netlink.Destination) netip.Addr {
+	if other, ok := via.(*netlink.Via); ok {
+		gw = other.Addr
 	}
-	msg := nl.DeserializeRtMsg(b)
-	r = Route{Type: msg.Type, Table: int(msg.Table), Protocol: msg.Protocol, TOS: msg.Tos, Onlink: msg.Flags&unix.RTNH_F_ONLINK != 0}
-	dst := netip.IPv4Unspecified()
-	if msg.Family == unix.AF_INET6 {
-		dst = netip.IPv6Unspecified()
-	}
-	attrs, err := Attributes(b[unix.SizeofRtMsg:])
-	for _, a := range attrs {
-		r.readVia(a)
-		switch a.Type {
-		case unix.RTA_DST:
-			dst = a.addr()
-		case unix.RTA_PREFSRC:
-			r.Src = a.addr()
-		case unix.RTA_OIF:
-			r.Index = a.Int()
-		case unix.RTA_PRIORITY:
-			r.Metric = a.Int()
-		case unix.RTA_TABLE:
-			r.Table = a.Int()
-		case unix.RTA_MULTIPATH:
-			hops, r.Multipath = a.Value, true
-		case nhID:
-			r.Multipath = true
-		case unix.RTA_METRICS:
-			metrics, merr := Attributes(a.Value)
-			err = errors.Join(err, merr)
-			for _, m := range metrics {
-				switch m.Type {
-				case unix.RTAX_MTU:
-					r.MTU = m.Int()
-				case unix.RTAX_ADVMSS:
-					r.AdvMSS = m.Int()
-				}
-			}
-		}
-	}
-	r.Dst = netip.PrefixFrom(dst, int(msg.Dst_len))
-	return r, hops, err
+	return toAddr(gw)
 }
-
-func (r *Route) readVia(a Attribute) {
-	switch a.Type {
-	case unix.RTA_GATEWAY:
-		r.Via = a.addr()
-	case unix.RTA_VIA: // of another family, which stands before the address
-		r.Via, _ = netip.AddrFromSlice(a.Value[min(2, len(a.Value)):])
-	}
-}
-
-const nhID = 30 // RTA_NH_ID of linux/rtnetlink.h

@@ -8,6 +8,7 @@ import (
 	"os"
 	"syscall"
 
+	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
 	"github.com/underlay-cni/underlay/pkg/netns"
@@ -16,7 +17,10 @@ import (
 // Watch calls event with what the kernel sends to the groups (unix.RTNLGRP_...) until
 // ctx ends. It calls resync at the start, and after the kernel had more to send than
 // the socket could hold: then anything may have changed. The handle's own
-// changes are left out, since thousands of them would hide one of another process.
+// batches are left out, since thousands of changes would hide one of another process.
+//
+// The library's subscriptions end at such an overrun, and have a socket for each kind of object, which loses the order
+// of the changes.
 func (h *Handle) Watch(ctx context.Context, groups []int, event func(Message), resync func()) error {
 	fd, err := h.Netns()
 	if err != nil {
@@ -81,14 +85,18 @@ func newWatcher(fd, protocol int, groups []int) (w *watcher, err error) {
 	return &watcher{file: file, conn: conn, buf: make([]byte, 64<<10)}, nil
 }
 
-// ignore filters out the notifications about h's own changes.
+// ignore filters out the notifications about h's batches.
 func (w *watcher) ignore(h *Handle) error {
-	name, err := unix.Getsockname(h.fd)
+	var pid uint32
+	err := h.use(func(*netlink.Handle) (err error) {
+		pid, err = h.raw.Socket.GetPid()
+		return err
+	})
 	if err != nil {
 		return fmt.Errorf("watch the kernel: %w", err)
 	}
 	// The filter loads the word as big-endian; the kernel wrote it in its own order.
-	port := binary.BigEndian.Uint32(binary.NativeEndian.AppendUint32(nil, name.(*unix.SockaddrNetlink).Pid))
+	port := binary.BigEndian.Uint32(binary.NativeEndian.AppendUint32(nil, pid))
 	const offsetOfPid = 12
 	program := []unix.SockFilter{
 		{Code: unix.BPF_LD | unix.BPF_W | unix.BPF_ABS, K: offsetOfPid},
@@ -147,12 +155,10 @@ func (w *watcher) read(event func(Message)) error {
 	case failed != nil:
 		return fmt.Errorf("watch the kernel: %w", failed)
 	}
-	for m, err := range messages(w.buf[:n]) {
-		if err != nil {
-			w.lost = true
-			return nil
-		}
-		event(m)
+	messages, err := syscall.ParseNetlinkMessage(w.buf[:n])
+	w.lost = w.lost || err != nil
+	for _, m := range messages {
+		event(Message{m.Header.Type, m.Data})
 	}
 	return nil
 }

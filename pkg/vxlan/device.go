@@ -8,14 +8,13 @@ package vxlan
 import (
 	"bytes"
 	"cmp"
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"net/netip"
 	"slices"
 	"strings"
 
-	"github.com/vishvananda/netlink/nl"
+	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
 	"github.com/underlay-cni/underlay/pkg/link"
@@ -111,16 +110,18 @@ func finish(h *rtnl.Handle, l rtnl.Link, mtu int, prepare func() error) error {
 			return err
 		}
 	}
-	if l.Alias == link.SharedAlias {
-		if l.Up {
-			return nil
+	if l.Alias != link.SharedAlias {
+		if err := prepare(); err != nil {
+			return err
 		}
-		return h.SetLink(l.Index, unix.IFF_UP)
+		if err := h.SetAlias(l.Index, link.SharedAlias); err != nil {
+			return err
+		}
 	}
-	if err := prepare(); err != nil {
-		return err
+	if l.Up {
+		return nil
 	}
-	return h.SetLink(l.Index, unix.IFF_UP, nl.NewRtAttr(unix.IFLA_IFALIAS, []byte(link.SharedAlias)), nl.NewRtAttr(unix.IFLA_GROUP, nl.Uint32Attr(0)))
+	return h.Set(l.Index, (*netlink.Handle).LinkSetUp)
 }
 
 // Apply creates or changes the device, in the namespace ns; nil means that of the calling
@@ -183,17 +184,8 @@ func (d Device) hasFixed(l, parent rtnl.Link) bool {
 }
 
 func (d Device) create(h *rtnl.Handle, parent rtnl.Link) (rtnl.Link, error) {
-	data := nl.NewRtAttr(unix.IFLA_INFO_DATA, nil)
-	data.AddRtAttr(nl.IFLA_VXLAN_ID, nl.Uint32Attr(uint32(d.VNI)))
-	data.AddRtAttr(nl.IFLA_VXLAN_LINK, nl.Uint32Attr(uint32(parent.Index)))
-	data.AddRtAttr(nl.IFLA_VXLAN_PORT, binary.BigEndian.AppendUint16(nil, uint16(d.Port)))
-	data.AddRtAttr(nl.IFLA_VXLAN_LEARNING, []byte{0})
-	local := nl.IFLA_VXLAN_LOCAL6
-	if d.Local.Is4() {
-		local = nl.IFLA_VXLAN_LOCAL
-	}
-	data.AddRtAttr(local, d.Local.AsSlice())
-	index, err := link.Create(h, "vxlan", link.Target{Name: Name(d.VNI), NetnsFd: -1, MAC: d.MAC[:]}, data)
+	device := &netlink.Vxlan{VxlanId: d.VNI, VtepDevIndex: parent.Index, Port: d.Port, SrcAddr: d.Local.AsSlice()}
+	index, err := link.Create(h, device, link.Target{Name: Name(d.VNI), NetnsFd: -1, MAC: d.MAC[:]})
 	if errors.Is(err, link.ErrExists) {
 		err = d.explainExists(h, err)
 	}
@@ -230,8 +222,8 @@ func (d Device) configure(h *rtnl.Handle, l, parent rtnl.Link) error {
 		return err
 	}
 	if !bytes.Equal(l.MAC, d.MAC[:]) {
-		if err := h.SetLink(l.Index, 0, nl.NewRtAttr(unix.IFLA_ADDRESS, d.MAC[:])); err != nil {
-			return fmt.Errorf("set MAC %s: %w", d.MAC, err)
+		if err := h.SetMAC(l.Index, d.MAC[:]); err != nil {
+			return err
 		}
 	}
 	if d.Network != "" {

@@ -40,7 +40,8 @@ func MirrorARP(ns *netns.NS, vni int) error {
 	return nil
 }
 
-// mirror replaces its earlier filter, and leaves those of others.
+// mirror replaces its earlier filter, and leaves those of others. The library has neither classic BPF nor actions for
+// a filter of type bpf.
 func mirror(h *rtnl.Handle, from, to int, filter []bpf.RawInstruction) error {
 	if err := h.AddClsact(from); err != nil {
 		return err

@@ -11,8 +11,7 @@ import (
 	"net/netip"
 	"slices"
 
-	"github.com/vishvananda/netlink/nl"
-	"golang.org/x/sys/unix"
+	"github.com/vishvananda/netlink"
 
 	"github.com/underlay-cni/underlay/pkg/link"
 	"github.com/underlay-cni/underlay/pkg/netns"
@@ -170,13 +169,11 @@ func (s Segment) connect(h *rtnl.Handle, added *[]string) error {
 	// no router in the segment sends queries.
 	mac := bridgeMAC(s.MAC)
 	bridge, err := ensure(h, "bridge", BridgeName(s.VNI), device.MTU, added, func(t link.Target) (int, error) {
-		data := nl.NewRtAttr(unix.IFLA_INFO_DATA, nil)
-		data.AddRtAttr(nl.IFLA_BR_MCAST_SNOOPING, []byte{0})
 		t.MAC = mac[:]
-		return link.Create(h, "bridge", t, data)
+		return link.Create(h, &netlink.Bridge{MulticastSnooping: new(false)}, t)
 	})
 	if err == nil && !bytes.Equal(bridge.MAC, mac[:]) { // the VTEP has changed
-		err = h.SetLink(bridge.Index, 0, nl.NewRtAttr(unix.IFLA_ADDRESS, mac[:]))
+		err = h.SetMAC(bridge.Index, mac[:])
 	}
 	if err != nil {
 		return err
@@ -222,12 +219,12 @@ func (s Segment) connect(h *rtnl.Handle, added *[]string) error {
 // configurePort enables neigh_suppress and disables learning. It writes only options that differ,
 // because each write sends a notification.
 func configurePort(h *rtnl.Handle, index int) error {
-	port, err := h.LinkByIndex(index)
+	port, err := h.BridgePort(index)
 	if err == nil && !port.NeighSuppress {
-		err = h.SetPortOption(index, nl.IFLA_BRPORT_NEIGH_SUPPRESS, true)
+		err = h.Do(func(n *netlink.Handle) error { return n.LinkSetBrNeighSuppress(rtnl.ByIndex(index), true) })
 	}
 	if err == nil && port.Learning {
-		err = h.SetPortOption(index, nl.IFLA_BRPORT_LEARNING, false)
+		err = h.Do(func(n *netlink.Handle) error { return n.LinkSetLearning(rtnl.ByIndex(index), false) })
 	}
 	return err
 }
