@@ -15,7 +15,7 @@ var layers = []struct {
 }{
 	{"plugins", []string{"pkg/cni", "pkg/attachment", "pkg/rtnl", "pkg/link", "ipam"},
 		"a plugin has only its own configuration and link; what plugins share is in pkg/attachment"},
-	{"plugins/hostgw", []string{"pkg/cni", "pkg/attachment", "pkg/rtnl", "pkg/link", "pkg/nftables", "ipam"},
+	{"plugins/hostgw", []string{"pkg/cni", "pkg/attachment", "pkg/rtnl", "pkg/link", "pkg/nftables", "ipam", "ipam/client"},
 		"it also masquerades subnets, which needs no agent"},
 	{"plugins/vxlan", []string{"pkg/cni", "pkg/attachment", "pkg/rtnl", "pkg/link", "pkg/vxlan", "ipam", "ipam/client"},
 		"it also creates the devices of a segment, which needs no agent"},
@@ -29,7 +29,7 @@ var layers = []struct {
 	{"pkg/agent", []string{"pkg/agent/api", "ipam", "ipam/block", "ipam/client", "ipam/datastore", "ipam/datastore/etcd", "ipam/datastore/kubernetes", "ipam/ledger", "pkg/acd",
 		"pkg/attachment", "pkg/guard", "pkg/link", "pkg/netns", "pkg/nftables", "pkg/reconciler", "pkg/routetable", "pkg/rtnl", "pkg/vxlan"},
 		"the agent claims blocks and keeps the host's network as the datastore says"},
-	{"pkg/agent/api", []string{"ipam/datastore"}, "a client for other programs, which links nothing of the agent"},
+	{"pkg/agent/api", []string{"ipam", "ipam/datastore"}, "a client for other programs, which links nothing of the agent"},
 	{"pkg/underlayctl", []string{"ipam", "ipam/block", "ipam/client", "ipam/datastore", "ipam/ledger", "pkg/agent", "pkg/agent/api", "pkg/guard", "pkg/link", "pkg/netns", "pkg/rtnl", "pkg/vxlan"},
 		"it reads the ledger, the datastore that underlayd.json names, and the kernel; it releases the blocks of a removed node as the agent does"},
 	{"pkg/attachment", []string{"ipam", "ipam/client", "ipam/ledger", "pkg/acd", "pkg/cni", "pkg/guard", "pkg/link", "pkg/netns", "pkg/rtnl"},
