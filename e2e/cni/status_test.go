@@ -84,9 +84,9 @@ func TestStatusOfIPAM(t *testing.T) {
 func TestDirsOfHost(t *testing.T) {
 	t.Parallel()
 	h, other := e2etest.OneHost(t), t.TempDir()
-	a := e2etest.Attach(t, h, "c1", e2etest.Conf(t, h, e2etest.Keys{
+	a, _ := e2etest.AttachAny(t, h, "c1", e2etest.Conf(t, h, e2etest.Keys{
 		"runDir": other, "dataDir": other, "ipam": e2etest.OneAddress(`, "dataDir": "` + other + `"`),
-	}))
+	}), e2etest.Ours)
 	if held := e2etest.ReadRecords(t, h).Held()[a.ID]; len(held) != 1 {
 		t.Errorf("the ledger of the host has %v", held)
 	}

@@ -48,7 +48,7 @@ func TestFiles(t *testing.T) {
 		}
 		return err
 	}
-	for name, dir := range map[string]string{"datastore": h.EtcdDir()} {
+	for name, dir := range map[string]string{"dataDir": h.DataDir, "runDir": h.RunDir, "datastore": h.EtcdDir()} {
 		err := filepath.WalkDir(dir, func(path string, entry fs.DirEntry, err error) error {
 			switch {
 			case err != nil:
