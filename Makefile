@@ -280,6 +280,12 @@ test: root ## everything but the benchmarks; sets a fresh Debian machine up by i
 # or that of the guests: the pattern matches no test.
 CACHED := go test -timeout 30m -skip "$$({ uname -rv; dpkg-query --show; ls -l /usr/local/lib/uml/*; } 2>&1 | md5sum)"
 
+.PHONY: test-unit
+test-unit: ## the tests beside the code that need no root; some need etcd in PATH
+	@$(call section,unit tests)
+	# Tests that call testutil.RequireRoot are skipped, unless root runs this.
+	go test -timeout 30m ./pkg/... ./ipam/... ./plugins/...
+
 .PHONY: test-packages
 test-packages: root ## the tests beside the code: unit tests, in namespaces, and of the real binary by script
 	@$(call section,tests of packages)
@@ -292,7 +298,8 @@ test-e2e: root ## the end-to-end tests: hosts on a switch, documents, rules of t
 	@$(call section,end-to-end tests)
 	$(CACHED) ./e2e/lab ./e2e/vm
 	# Three tests for each processor: most wait, for the kernel or for time to pass.
-	go test -count=1 -timeout 30m -p 3 -parallel $$(nproc) $$(go list ./e2e/... | grep -v -e /conformance$$ -e /lab$$ -e /vm$$ -e /vm/guest$$ -e /linearizability$$ -e /scale$$ -e /chaos$$ -e /kubernetes$$)
+	# The tests of guard begin first, since their loads run one after the other.
+	go test -count=1 -timeout 30m -p 3 -parallel $$(nproc) ./e2e/guard $$(go list ./e2e/... | grep -v -e /guard$$ -e /conformance$$ -e /lab$$ -e /vm$$ -e /vm/guest$$ -e /linearizability$$ -e /scale$$ -e /chaos$$ -e /kubernetes$$)
 	# These need the machine for themselves: hundreds of agents at once, or a limit of time
 	# until all is well again.
 	go test -count=1 ./e2e/scale

@@ -11,7 +11,8 @@ import (
 )
 
 // A skipped test looks like one that passes. Tests may skip only through
-// testutil.Require, if the kernel lacks a feature; then a guest runs them.
+// testutil.Require, if the kernel lacks a feature; then a guest runs them. testutil.RequireRoot skips nothing for root,
+// who alone can run make test.
 func TestSkips(t *testing.T) {
 	inScript := regexp.MustCompile(`(?m)^\s*(\[[^\]]*\]\s*)*skip\b`)
 	judged, scripts := 0, 0

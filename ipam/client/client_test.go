@@ -19,6 +19,7 @@ import (
 
 	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/ledger"
+	"github.com/underlay-cni/underlay/pkg/testutil"
 )
 
 func must(t testing.TB, err error) {
@@ -262,6 +263,7 @@ func TestAgentEnds(t *testing.T) {
 // are released.
 func TestLeaks(t *testing.T) {
 	t.Parallel()
+	testutil.RequireRoot(t)
 	first := netip.MustParseAddr("10.9.0.1")
 	for _, tt := range []struct {
 		name, end string // of the range
@@ -295,6 +297,7 @@ func TestLeaks(t *testing.T) {
 // that has released it, or after its namespace was missing for 30 seconds. Else it gets another one, if the pool permits.
 func TestEarlierContainer(t *testing.T) {
 	t.Parallel()
+	testutil.RequireRoot(t)
 	for _, tt := range []struct {
 		name, sticky string
 		old          ipam.Netns

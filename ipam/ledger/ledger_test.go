@@ -17,6 +17,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/underlay-cni/underlay/ipam"
+	"github.com/underlay-cni/underlay/pkg/testutil"
 )
 
 func TestFiles(t *testing.T) {
@@ -70,6 +71,7 @@ func live(id string, prefixes ...string) ipam.DiscoveredAttachment {
 // live containers.
 func TestDamage(t *testing.T) {
 	t.Parallel()
+	testutil.RequireRoot(t)
 	page := os.Getpagesize()
 	at := func(offset int, b []byte) func([]byte) []byte {
 		return func(file []byte) []byte { copy(file[offset:], b); return file }
@@ -129,6 +131,7 @@ func TestDamage(t *testing.T) {
 // before bbolt reads it.
 func TestOverwritten(t *testing.T) {
 	t.Parallel()
+	testutil.RequireRoot(t)
 	s := newScene(t, `{"subnet":"10.0.0.0/24"}`)
 	for i := range 60 {
 		s.add(fmt.Sprint(i))
@@ -176,6 +179,7 @@ func overwrite(t *testing.T, path string, b []byte) {
 // tmpfs returns a directory on its own tmpfs, which is removed with the last open file.
 func tmpfs(t *testing.T, size string) string {
 	t.Helper()
+	testutil.RequireRoot(t)
 	dir := t.TempDir()
 	must(t, unix.Mount("tmpfs", dir, "tmpfs", 0, "size="+size))
 	fd, err := unix.Open(dir, unix.O_PATH|unix.O_DIRECTORY|unix.O_CLOEXEC, 0)
@@ -380,6 +384,7 @@ func TestPanicPasses(t *testing.T) {
 // damage.
 func TestWithoutAttributes(t *testing.T) {
 	t.Parallel()
+	testutil.RequireRoot(t)
 	for name, size := range map[string]int64{"empty": 0, "a page left": int64(os.Getpagesize()), "no data left": 2 * int64(os.Getpagesize())} {
 		s := newScene(t, "")
 		s.add("a")

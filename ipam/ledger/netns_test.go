@@ -29,6 +29,7 @@ type container struct {
 
 func newContainer(t *testing.T) *container {
 	t.Helper()
+	testutil.RequireRoot(t)
 	c := &container{process: exec.Command("unshare", "--net", "sh", "-c", "echo ready; exec cat")}
 	stdin, err := c.process.StdinPipe()
 	must(t, err)

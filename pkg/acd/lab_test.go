@@ -96,6 +96,7 @@ func (e *end) child(t testing.TB, link func(netlink.LinkAttrs) netlink.Link) *en
 // namespace creates a namespace without an eth0. It exists as long as the test.
 func namespace(t testing.TB) *end {
 	t.Helper()
+	testutil.RequireRoot(t)
 	n, err := testutils.NewNS()
 	must(t, err)
 	t.Cleanup(func() {

@@ -59,6 +59,7 @@ func TestExplain(t *testing.T) {
 
 // TestMountFileSystem: an agent in a container cannot mount the BPF file system of the host, and says what to do.
 func TestMountFileSystem(t *testing.T) {
+	testutil.RequireRoot(t)
 	if err := unix.Mount("tmpfs", "/sys/fs/bpf", "tmpfs", 0, ""); err != nil {
 		t.Fatal(err)
 	}
@@ -79,6 +80,7 @@ func TestMountFileSystem(t *testing.T) {
 
 // TestHiddenInit: a process that may not look into the files of init finds the BPF file system all the same.
 func TestHiddenInit(t *testing.T) {
+	testutil.RequireRoot(t)
 	result := make(chan error)
 	go func() {
 		runtime.LockOSThread() // without an unlock, the thread ends, and others keep their capabilities

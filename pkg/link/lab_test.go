@@ -20,6 +20,7 @@ import (
 
 	"github.com/underlay-cni/underlay/pkg/netns"
 	"github.com/underlay-cni/underlay/pkg/rtnl"
+	"github.com/underlay-cni/underlay/pkg/testutil"
 )
 
 // space is a network namespace of a host or a container. It has no name, so that it
@@ -34,6 +35,7 @@ type space struct {
 
 func newSpace(t testing.TB) *space {
 	t.Helper()
+	testutil.RequireRoot(t)
 	here, err := ns.GetCurrentNS()
 	must(t, err)
 	defer here.Close()

@@ -13,6 +13,8 @@ import (
 	"github.com/cilium/ebpf"
 	"github.com/containernetworking/plugins/pkg/ns"
 	"golang.org/x/sys/unix"
+
+	"github.com/underlay-cni/underlay/pkg/testutil"
 )
 
 // frame returns the headers of an IPv6 packet with this source.
@@ -31,6 +33,7 @@ func frame(source string) []byte {
 // length, or is not a unicast address. All IPv4 packets pass.
 func TestSourceCheck(t *testing.T) {
 	t.Parallel()
+	testutil.RequireRoot(t)
 	own := []netip.Prefix{netip.MustParsePrefix("fd05::7/128"), netip.MustParsePrefix("2001:db8:ff00::/41"), netip.MustParsePrefix("fd06:0:0:1::9/64")}
 	for _, tt := range []struct {
 		from            []netip.Prefix

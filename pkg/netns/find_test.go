@@ -14,6 +14,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
+// RequireRoot is testutil.RequireRoot, which TestMain sets: testutil imports this package.
+var RequireRoot func(testing.TB)
+
 func must(t testing.TB, err error) {
 	t.Helper()
 	if err != nil {
@@ -24,6 +27,7 @@ func must(t testing.TB, err error) {
 // newNS returns a namespace that only its handle keeps.
 func newNS(t testing.TB) *NS {
 	t.Helper()
+	RequireRoot(t)
 	var n *NS
 	must(t, onOwnThread(func() error {
 		err := unix.Unshare(unix.CLONE_NEWNET)
@@ -212,6 +216,7 @@ func TestMounted(t *testing.T) {
 
 // TestListPinned: a namespace without a process exists as long as it is mounted or open.
 func TestListPinned(t *testing.T) {
+	RequireRoot(t)
 	var id ID
 	want := func(what string, want bool) {
 		t.Helper()

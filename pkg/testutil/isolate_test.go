@@ -53,6 +53,7 @@ func host(link string) error {
 // An interrupted run leaves nothing behind, and the next one can do the same again.
 // Concurrent runs are not affected.
 func TestInterrupted(t *testing.T) {
+	RequireRoot(t)
 	// The hosts' links lead into this namespace, which is deleted with the thread.
 	runtime.LockOSThread()
 	if err := unix.Unshare(unix.CLONE_NEWNET); err != nil {

@@ -2,7 +2,8 @@
 // network namespaces (netns.go), tasks that end with the test (task.go), certificates (ca.go), and an API server (apiserver.go).
 //
 // A test that needs a kind of link which some kernels lack calls Require. If the kernel lacks it, the test is skipped, and runs in a
-// virtual machine whose kernel has it (e2e/vm/guest), where a skip is a failure. Tests skip in no other way, so each feature is tested.
+// virtual machine whose kernel has it (e2e/vm/guest), where a skip is a failure. A test that needs root calls RequireRoot,
+// and is skipped for other users; make test runs only as root. Tests skip in no other way, so each feature is tested.
 //
 // It does not import the ledger or the agent, so tests of every package can use it.
 package testutil
@@ -24,11 +25,21 @@ import (
 // GuestEnv is the environment variable that is set, to anything, for tests that run in the guest.
 const GuestEnv = "UNDERLAY_GUEST"
 
+// RequireRoot skips the test unless root runs it, so that make test-unit runs all other tests. NewNetns, Require and
+// RequireMissing call it.
+func RequireRoot(t testing.TB) {
+	t.Helper()
+	if os.Geteuid() != 0 {
+		t.Skip("this test needs root; make test-packages runs it")
+	}
+}
+
 // Require skips the test if the kernel lacks one of the kinds: "dummy", "ipvlan",
 // "vlan", "vrf", or "iptables", which is the legacy one's nat and filter. In
 // the guest it fails the test instead.
 func Require(t testing.TB, kinds ...string) {
 	t.Helper()
+	RequireRoot(t)
 	for _, kind := range kinds {
 		skipUnless(t, kind, probe(kind), true)
 	}
@@ -38,6 +49,7 @@ func Require(t testing.TB, kinds ...string) {
 // test must not call Require, because the guest runs only tests that never skip.
 func RequireMissing(t testing.TB, kind string) {
 	t.Helper()
+	RequireRoot(t)
 	skipUnless(t, kind, probe(kind), false)
 }
 

@@ -21,6 +21,7 @@ var kinds = map[string]string{
 
 func TestProbe(t *testing.T) {
 	t.Parallel()
+	RequireRoot(t)
 	for kind, commands := range kinds {
 		t.Run(kind, func(t *testing.T) {
 			t.Parallel()

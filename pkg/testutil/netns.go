@@ -13,6 +13,7 @@ import (
 // NewNetns makes a network namespace, with nothing in it but lo. It has no name, so the kernel deletes it with the test, even if that is killed.
 func NewNetns(t testing.TB) *netns.NS {
 	t.Helper()
+	RequireRoot(t)
 	const own = "/proc/thread-self/ns/net"
 	here, err := netns.Open(own)
 	if err != nil {

@@ -44,6 +44,7 @@ func TestMain(m *testing.M) {
 // `seed` adds a node with blocks there, and `invalid` a node, a network and a pool whose records are invalid. `agent` serves the API of an agent; its argument
 // is the reason why the agent does not reach the datastore.
 func TestScripts(t *testing.T) {
+	testutil.RequireRoot(t)
 	testscript.Run(t, testscript.Params{
 		Dir:           "testdata",
 		UpdateScripts: os.Getenv("UPDATE_SCRIPTS") != "",
@@ -257,6 +258,7 @@ func fill(dir string) error {
 
 // TestAddressInPools: if two pools have an address, commands need --pool, and use the one that it names.
 func TestAddressInPools(t *testing.T) {
+	testutil.RequireRoot(t)
 	dir := filepath.Join(t.TempDir(), "run")
 	t.Setenv(ipam.RunDirEnv, dir)
 	t.Setenv(ipam.DataDirEnv, t.TempDir())

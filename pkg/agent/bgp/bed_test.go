@@ -33,7 +33,7 @@ import (
 func TestMain(m *testing.M) {
 	testutil.Isolate()
 	const isolated = "BGP_TEST_NETNS"
-	if os.Getenv(isolated) == "" {
+	if os.Getenv(isolated) == "" && os.Geteuid() == 0 {
 		program, err := os.Executable()
 		if err == nil {
 			err = unix.Exec("/usr/bin/unshare", append([]string{"unshare", "--net", program}, os.Args[1:]...), append(os.Environ(), isolated+"=1"))
@@ -96,6 +96,7 @@ type bed struct {
 
 func newBed(t *testing.T) *bed {
 	t.Helper()
+	testutil.RequireRoot(t)
 	node, err := netns.Open("/proc/self/ns/net")
 	if err != nil {
 		t.Fatal(err)

@@ -433,6 +433,7 @@ func TestClose(t *testing.T) {
 
 // TestRouterID: without an IPv4 address, the router ID is still a valid one.
 func TestRouterID(t *testing.T) {
+	testutil.RequireRoot(t)
 	h, err := rtnl.Open()
 	if err != nil {
 		t.Fatal(err)

@@ -59,6 +59,7 @@ func (*state) Peers(network string) []api.Peer {
 // start serves a ledger with one address.
 func start(t *testing.T, s *state, change func(*APIConfig)) (*API, *api.Client) {
 	t.Helper()
+	testutil.RequireRoot(t)
 	dir := t.TempDir()
 	l := client.New(filepath.Join(dir, "run"), dir)
 	l.Ledger = ledger.New(ledger.Options{RunDir: l.RunDir(), AuditLog: filepath.Join(dir, "audit.jsonl"), Discover: func() ([]ipam.DiscoveredAttachment, error) { return nil, nil }})

@@ -89,6 +89,7 @@ func (n *node) state() (out []string) {
 
 func TestCollectGone(t *testing.T) {
 	t.Parallel()
+	testutil.RequireRoot(t)
 	n := newNode(t)
 	n.add("gone", ipam.Netns{Path: "/run/netns/gone", Dev: 1, Inode: 1})
 	n.add("alive", ledger.NetnsRefAt("/proc/self/ns/net"))

@@ -106,6 +106,7 @@ func TestUninstall(t *testing.T) {
 // newOverlay mounts an overlayfs, and returns its path. It has a folder that is in both layers.
 func newOverlay(t *testing.T, folder string) string {
 	t.Helper()
+	testutil.RequireRoot(t)
 	dir := t.TempDir()
 	for _, name := range []string{"lower/" + folder, "upper/" + folder, "work", "merged"} {
 		if err := os.MkdirAll(filepath.Join(dir, name), 0o700); err != nil {
