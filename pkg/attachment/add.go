@@ -65,8 +65,8 @@ func (c *call) choosePool(ctx context.Context) error {
 		return err
 	}
 	c.ipam.ClusterPool = choice.Pool
-	if choice.Network != "" && c.linkType.NetworkObject != "" {
-		c.linkType.NetworkObject = choice.Network
+	if choice.Network != "" && c.networkObject != "" {
+		c.networkObject = choice.Network
 	}
 	return nil
 }
@@ -92,7 +92,7 @@ type attempt struct {
 	shim        rtnl.Link       // host shim, with hostAccess
 	index       int             // of the link
 	linkMAC     net.HardwareAddr
-	hostEnd     rtnl.Link // if linkType.Veth is set; zero if the link is a veth pair only because of guard
+	hostEnd     rtnl.Link // of a Veth; zero if the link is a veth pair only because of guard
 	guardedEnd  int       // index of the host end if the link is a veth pair only because of guard
 	policyIndex int       // index of this container's host end if the ADD has to wait for its network policies; else 0
 	prober      *acd.Prober
@@ -138,7 +138,9 @@ func (c *call) add(ctx context.Context) (res *current.Result, err error) {
 	if err := a.createLinks(ctx); err != nil {
 		return nil, err
 	}
-	defer undoOnError(ctx, &err, func(ctx context.Context) error { return a.linkType.deleteVeth(ctx, a.id) })
+	defer undoOnError(ctx, &err, func(ctx context.Context) error {
+		return errors.Join(a.linkType.deleteHostEnd(a.id), a.linkType.tearDown(ctx, a.id))
+	})
 	defer undoOnError(ctx, &err, func(context.Context) error { return a.containerNL.DeleteLink(a.index) })
 	fault.Point("attachment.created")
 
@@ -147,7 +149,7 @@ func (c *call) add(ctx context.Context) (res *current.Result, err error) {
 	if err := a.limitBandwidth(); err != nil {
 		return nil, err
 	}
-	if err := a.enableGuard(ctx); err != nil {
+	if err := a.linkType.enableGuard(ctx, a); err != nil {
 		return nil, err
 	}
 
@@ -172,10 +174,7 @@ func (c *call) add(ctx context.Context) (res *current.Result, err error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := a.checkRPFilter(hostAddrOf); err != nil {
-		return nil, err
-	}
-	if err := a.setUpVeth(ctx); err != nil {
+	if err := a.linkType.prepareHost(ctx, a, hostAddrOf); err != nil {
 		return nil, err
 	}
 	if err := a.configure(ctx, hostAddrOf); err != nil {
@@ -223,11 +222,11 @@ func (c *call) openParentNL(ns *netns.NS) (*rtnl.Handle, error) {
 // names it, and fails otherwise.
 func (a *attempt) chooseParent() (err error) {
 	name := a.masterName()
-	if a.parent, err = a.findParent(a.parentNL, name); err != nil {
+	if a.parent, err = a.linkType.findParent(a.call, a.parentNL, name); err != nil {
 		return err
 	}
-	if name != "" && !a.parent.Up && !a.linkType.NoParent {
-		err = link.DisableRAIfUnused(a.parentNL, a.parent.Link)
+	if name != "" && !a.parent.Up {
+		err = a.linkType.prepareParent(a)
 	}
 	if err == nil {
 		a.parent.Link, err = link.RequireUp(a.parentNL, a.parent.Link, name != "")
@@ -235,16 +234,17 @@ func (a *attempt) chooseParent() (err error) {
 	if err != nil {
 		return cni.Errorf(cni.CodeParent, "master: %w", err)
 	}
-	a.shared = a.sharedResources(a.parent)
-	a.detection, a.announces = a.conflictDetection(a.parent)
+	a.shared = a.linkType.sharedResources(a.call, a.parent)
+	a.shared.NetworkObject, a.shared.Masquerade = a.networkObject, a.Masquerade
+	a.detection, a.announces = a.linkType.conflictDetection(a.call, a.parent)
 	return nil
 }
 
 // waitForAgent waits until the agent has connected the host to the other nodes of the Network
 // object, and has written the network policies of the container.
 func (a *attempt) waitForAgent(ctx context.Context) error {
-	if a.linkType.NetworkObject != "" {
-		if _, err := a.client.WaitNetwork(ctx, a.linkType.NetworkObject, a.linkType.Masquerade); err != nil {
+	if a.networkObject != "" {
+		if _, err := a.client.WaitNetwork(ctx, a.networkObject, a.Masquerade); err != nil {
 			return err
 		}
 	}
@@ -254,12 +254,14 @@ func (a *attempt) waitForAgent(ctx context.Context) error {
 
 // allocate records the attachment, and chooses its addresses and MAC. It does not record an
 // attachment that has no addresses of our IPAM and shares nothing on the host.
-func (a *attempt) allocate(ctx context.Context) error {
-	prev, err := a.prevAddresses()
-	if err != nil {
-		return err
+func (a *attempt) allocate(ctx context.Context) (err error) {
+	if a.ipamType == "" {
+		prev, err := a.linkType.addressesWithoutIPAM(a.call)
+		if err != nil {
+			return err
+		}
+		a.setAddresses(prev, nil)
 	}
-	a.setAddresses(prev, nil)
 	req := ipam.AllocateRequest{
 		Attachment: a.id, Shared: a.shared, Owner: a.req.Args.Owner, PodUID: a.req.Args.PodUID, Runtime: client.Runtime(a.req.Path),
 		Netns: ledger.NetnsRef(a.containerNS), ConflictDetectionOff: a.ConflictDetection == DetectOff,
@@ -288,7 +290,7 @@ func (a *attempt) chooseMAC(req *ipam.AllocateRequest) (err error) {
 	switch {
 	case a.requestedMAC != nil:
 		a.linkMAC = a.requestedMAC
-	case a.linkType.InheritsMAC:
+	case a.linkType.inheritsMAC():
 		req.MAC = a.parent.MAC.String()
 		return nil
 	case a.ipamType == BuiltinIPAM:
@@ -320,7 +322,7 @@ func (a *attempt) allocateAddresses(ctx context.Context, req ipam.AllocateReques
 	if err := a.requestAllocation(ctx, req); err != nil {
 		return err
 	}
-	if a.linkMAC == nil && !a.linkType.InheritsMAC {
+	if a.linkMAC == nil && !a.linkType.inheritsMAC() {
 		if a.linkMAC, err = net.ParseMAC(a.allocation.Record.MAC); err != nil {
 			return fmt.Errorf("MAC in the ledger: %w", err)
 		}
@@ -334,24 +336,6 @@ func (a *attempt) requestAllocation(ctx context.Context, req ipam.AllocateReques
 	a.allocation, err = a.client.Allocate(ctx, req)
 	a.recorded = err == nil
 	return err
-}
-
-// prevAddresses returns the addresses of prevResult if the link gets them; nil if not.
-func (c *call) prevAddresses() (*current.Result, error) {
-	if !c.linkType.UsesPrevAddresses || c.ipamType != "" {
-		return nil, nil
-	}
-	prev, err := c.PrevResult()
-	if err != nil {
-		return nil, err
-	}
-	if prev == nil || len(prev.IPs) == 0 {
-		if c.linkType.Layer3 {
-			return nil, cni.ConfigErrorf("ipam: is missing, and prevResult has no addresses: a layer 3 link receives only packets to its own addresses")
-		}
-		return nil, nil
-	}
-	return &current.Result{IPs: prev.IPs, Routes: prev.Routes, DNS: prev.DNS}, nil
 }
 
 // macFromContainerID returns the MAC of a link whose addresses do not come from our IPAM. Each
@@ -375,13 +359,15 @@ func (a *attempt) undoAllocate(ctx context.Context, cause error) error {
 	if !a.recorded || a.allocation.Existing && req.Conflicts == nil {
 		return nil
 	}
-	linkDeletedIn := a.containerNS.ID()
-	if a.index == 0 && !a.usesOtherIPAM() {
-		// No link was created, but this ADD may have replaced the record of an earlier one, whose link still exists. Let release look for it.
-		linkDeletedIn = netns.ID{}
+	if a.index != 0 || a.usesOtherIPAM() {
+		_, err := release(ctx, a.client, a.Config, req, a.containerNS.ID())
+		return err
 	}
-	_, err := release(ctx, a.client, a.linkType, req, linkDeletedIn)
-	return err
+	// No link was created, but this ADD may have replaced the record of an earlier one, whose link still exists. Let release look for it.
+	if _, err := release(ctx, a.client, a.Config, req, netns.ID{}); err != nil {
+		return err
+	}
+	return a.linkType.tearDown(ctx, a.id)
 }
 
 // delegate executes another IPAM plugin, and stores its addresses. Before that, it brings the link up, because the daemon of dhcp would
@@ -398,7 +384,7 @@ func (a *attempt) delegate(ctx context.Context) error {
 		return fmt.Errorf("ipam %q: its result has no addresses", a.ipamType)
 	}
 	a.setAddresses(res, nil)
-	return a.enableGuard(ctx) // again, with the addresses
+	return a.linkType.enableGuard(ctx, a) // again, with the addresses
 }
 
 // undoDelegate executes the other IPAM plugin to release its addresses. dhcp sends the release from the leased address, so
@@ -412,8 +398,7 @@ func (a *attempt) undoDelegate(ctx context.Context, cause error) error {
 	return a.otherIPAM().Del(ctx)
 }
 
-// setAddresses stores the addresses of a result. If the host routes to each address, it
-// changes their prefix length in res to /32 or /128, and their gateway to the host. fromLedger
+// setAddresses stores the addresses of a result, and changes them in res to what the link gets. fromLedger
 // are the same addresses with their subnets; nil if another IPAM plugin or prevResult has them.
 func (a *attempt) setAddresses(res *current.Result, fromLedger []ipam.Address) {
 	a.ipamResult, a.allocated, a.linkAddrs = res, nil, nil
@@ -426,11 +411,7 @@ func (a *attempt) setAddresses(res *current.Result, fromLedger []ipam.Address) {
 			addr.Subnet = fromLedger[i].Subnet
 		}
 		a.allocated = append(a.allocated, addr)
-		if a.isRouted() {
-			bits := addr.Prefix.Addr().BitLen()
-			ip.Address.Mask = net.CIDRMask(bits, bits)
-			ip.Gateway = link.GatewayAddr(addr.Prefix.Addr().Is4()).AsSlice()
-		}
+		a.linkType.adaptAddress(ip)
 		a.linkAddrs = append(a.linkAddrs, prefixOf(ip.Address))
 	}
 }
@@ -447,11 +428,11 @@ func addrOf(ip net.IP) netip.Addr {
 
 // createLinks creates the link, and before it the links on the host that it shares with
 // others. The lock of the parent prevents other processes from deleting the shared links, and
-// from checking the parent's mode before this link exists; see modeIsSafe.
+// from checking the parent's mode before this link exists; see Ipvlan.needsParentLock.
 func (a *attempt) createLinks(ctx context.Context) (err error) {
 	a.lower = a.parent.Link
-	if !a.shared.UsesSharedLink() && a.modeIsSafe() {
-		return a.createLink() // neither shared links nor a mode to check, so no lock
+	if !a.shared.UsesSharedLink() && !a.linkType.needsParentLock(a) {
+		return a.createLink(false) // neither shared links nor a mode to check, so no lock
 	}
 	if !a.LinkInContainer { // else the lock of the container's namespace protects the parent
 		unlock, err := fileutil.LockParent(ctx, a.client.RunDir(), a.parent.Name)
@@ -465,44 +446,23 @@ func (a *attempt) createLinks(ctx context.Context) (err error) {
 			return cni.Errorf(cni.CodeParent, "vlan: %w", err)
 		}
 	}
-	// Check under the lock, with the final a.lower: another ADD may have created a link with this mode while
-	// this one waited for the lock.
-	if !a.modeIsSafe() {
-		if err := a.checkParentMode(); err != nil {
-			return err
-		}
-	}
-	if a.usesShim() {
-		a.shim, err = link.EnsureShim(a.parentNL, a.lower, a.linkType.Kind, a.linkType.CreateShim)
-		if errors.Is(err, link.ErrBusy) {
-			return a.busy(err)
-		}
-		if err != nil {
-			return cni.Errorf(cni.CodeParent, "%w", err)
-		}
-	}
-	return a.createLink()
+	return a.createLink(true)
 }
 
 // createLink creates the link, down, with its final MAC if that is known. It replaces a
 // link of that name which an earlier ADD of this attachment created.
-func (a *attempt) createLink() error {
-	fault.Point("attachment.shared")
-	if err := a.checkGuardedParent(); err != nil {
+// locked: the caller holds the lock of the parent.
+func (a *attempt) createLink(locked bool) error {
+	t, err := a.linkType.prepareLink(a, locked)
+	if err != nil {
 		return err
 	}
-	t := link.Target{Name: a.req.IfName, NetnsFd: a.containerNS.Fd(), Parent: a.lower.Index, MAC: a.linkMAC, MTU: a.MTU}
-	if a.LinkInContainer {
-		t.NetnsFd = -1 // the namespace of the handle, which is the container's
-	}
-	if a.linkType.isVeth() {
-		t.Parent, t.Peer, t.MTU = 0, HostVethName(a.id), a.linkMTU()
-	}
+	fault.Point("attachment.shared")
 	create := func() (err error) {
 		a.index, err = a.linkType.Create(a.parentNL, t)
 		return err
 	}
-	err := create()
+	err = create()
 	if errors.Is(err, link.ErrPeerExists) { // left by an earlier ADD, whose namespace is being deleted
 		if err = link.DeleteHostVeth(a.parentNL, t.Peer, hostVethAlias(a.id)); err == nil {
 			err = create()
@@ -547,7 +507,7 @@ func (a *attempt) deleteEarlierLink() (deleted bool, err error) {
 		return false, err
 	}
 	replaceable := belongsTo(l, a.id) && !(a.usesOtherIPAM() && l.Up)
-	unfinished := a.linkType.mayBelongTo(l, a.id) && link.IsUnfinished(l) // its ADD was killed
+	unfinished := mayBelongTo(l, a.id, a.linkType.Kind()) && link.IsUnfinished(l) // its ADD was killed
 	if replaceable || unfinished {
 		return true, a.containerNL.DeleteLink(l.Index)
 	}

@@ -19,14 +19,12 @@ import (
 	"github.com/underlay-cni/underlay/pkg/testutil"
 )
 
+var macvlan = Macvlan{Macvlan: link.Macvlan{Mode: link.ModeBridge}}
+
 // add attaches a container to a macvlan network.
 func (h *host) add(t *testing.T, container *netns.NS, master, subnet, address string) error {
 	t.Helper()
-	conf := &Config{Master: master, ConflictDetection: DetectOff, PluginLinkType: LinkType{
-		Kind:   "macvlan",
-		Create: link.Macvlan{Mode: link.ModeBridge}.Create,
-		Diff:   func(rtnl.Link) string { return "" },
-	}}
+	conf := &Config{Master: master, ConflictDetection: DetectOff, PluginLinkType: macvlan}
 	conf.Name = "lan"
 	conf.IPAM = fmt.Appendf(nil, `{"type": "underlay", "subnet": %q}`, subnet)
 	if address != "" {

@@ -31,7 +31,6 @@ import (
 	"github.com/underlay-cni/underlay/ipam/client"
 	"github.com/underlay-cni/underlay/ipam/ledger"
 	"github.com/underlay-cni/underlay/pkg/cni"
-	"github.com/underlay-cni/underlay/pkg/link"
 	"github.com/underlay-cni/underlay/pkg/netns"
 	"github.com/underlay-cni/underlay/pkg/rtnl"
 )
@@ -50,7 +49,7 @@ const (
 type Config struct {
 	cni.NetConf
 	// Master is the parent interface; "" means the first host interface in prevResult or, if there is none, that of the default
-	// route. With LinkType.NoParent it is the uplink, and prevResult is ignored; see VethAttachment.Uplink.
+	// route. With a Veth it is the uplink, and prevResult is ignored; see VethAttachment.Uplink.
 	Master string `json:"master"`
 	// MTU in bytes; 0 means the MTU of the parent.
 	MTU int `json:"mtu"`
@@ -82,70 +81,14 @@ type Config struct {
 	// or it is in a VXLAN segment and uses our IPAM.
 	ConflictDetection string `json:"conflictDetection"`
 
-	// PluginLinkType describes the links that the plugin creates. It is not part of the configuration.
+	// PluginLinkType is how the plugin attaches containers. It is not part of the configuration.
 	PluginLinkType LinkType
-}
-
-// LinkType describes a type of link, such as macvlan: how a link is created, and what it
-// supports.
-type LinkType struct {
-	// Kind of the link in the container, as in `ip -d link`.
-	Kind string
-	// Create creates the link, down, and returns its index in its namespace.
-	Create func(*rtnl.Handle, link.Target) (int, error)
-	// Diff describes how a link differs from what Create creates; "" if it does not.
-	Diff func(rtnl.Link) string
-
-	// InheritsMAC: the link has its parent's MAC. A different MAC can be configured only if ExclusiveParent is set.
-	InheritsMAC bool
-	// ExclusiveParent: the link must be the only one on its parent.
-	ExclusiveParent bool
-	// ParentMode describes the ipvlan mode and flag, which all ipvlan links on one parent share; "" for other
-	// kinds. If it is set, FindOthers looks for ipvlan links on the parent in all namespaces, and describes one
-	// that has another mode or flag.
-	ParentMode string
-	FindOthers func(h *rtnl.Handle, parent rtnl.Link) (found bool, conflicting string, err error)
-	// RepliesOnParent: replies to probes from the link arrive only on its parent.
-	RepliesOnParent bool
-	// Layer3: the link has neither ARP nor broadcast, and its routes need no gateway.
-	Layer3 bool
-	// UsesPrevAddresses: without ipam, the link gets the addresses of prevResult.
-	UsesPrevAddresses bool
-
-	// CreateShim creates the host shim, which hostAccess needs.
-	CreateShim func(*rtnl.Handle, link.Target) (int, error)
-	// NoHostAccessReason is why hostAccess cannot work; "" if it can.
-	NoHostAccessReason string
-
-	// GuardMode is guard.ModeBridge, ModePrivate or ModeVEPA: how guarded links on one parent reach each
-	// other. NoGuardReason is why the link cannot be guarded; "" if it can.
-	GuardMode, NoGuardReason string
-
-	// NoParent: the link has no parent interface; see Config.Master.
-	NoParent bool
-	// Veth is set if the plugin itself creates a veth pair. With guard, other links are veth pairs
-	// too; see isVeth.
-	Veth *Veth
-	// NetworkObject is the name of the datastore.Network that says how this node reaches the containers of
-	// other nodes; the agent sets up its routes. "" for none.
+	// NetworkObject is the name of the datastore.Network that says how this node reaches the containers of other nodes;
+	// the agent sets up its routes. "" for none. The plugin sets it.
 	NetworkObject string
-	// Masquerade: packets that leave the network get an address of the host as their source (SNAT).
+	// Masquerade: packets that leave the network get an address of the host as their source (SNAT). The plugin sets it.
 	Masquerade bool
-
-	// effectiveLinkType sets these.
-
-	// replacesMAC: guard replaces the link's MAC by the parent's in what the container sends to the network. Set for ipvlan.
-	replacesMAC bool
-	// guarded: the key guard is set. The link is one end of a veth pair, and the programs of package guard
-	// check what it sends.
-	guarded bool
 }
-
-// onParentL2 reports whether the link is on the layer 2 network of its parent.
-func (t LinkType) onParentL2() bool { return !t.Layer3 && !t.NoParent }
-
-// sharesMAC reports whether several links on one parent have its MAC.
-func (t LinkType) sharesMAC() bool { return t.InheritsMAC && !t.ExclusiveParent }
 
 // Plugin returns a main plugin. load reads its configuration, and checks the keys that only this
 // plugin has.
@@ -156,10 +99,11 @@ func Plugin(name string, load func(stdin []byte) (*Config, error)) cni.Plugin[*C
 // call is a CNI request with its validated configuration.
 type call struct {
 	*Config
-	req      *cni.Request
-	linkType LinkType // result of effectiveLinkType; with guard it differs from Config.PluginLinkType
-	id       ipam.AttachmentID
-	client   *client.Client
+	req           *cni.Request
+	linkType      LinkType // with guard it differs from Config.PluginLinkType
+	networkObject string   // that of Config, unless the pod has chosen another pool
+	id            ipam.AttachmentID
+	client        *client.Client
 
 	ipamType string            // "" for an attachment without addresses
 	ipam     ipam.Config       // with BuiltinIPAM
@@ -175,7 +119,8 @@ type call struct {
 
 // newCall checks all that can be checked without looking at the kernel.
 func newCall(req *cni.Request, conf *Config) (*call, error) {
-	c := &call{Config: conf, req: req, linkType: conf.effectiveLinkType(), id: conf.AttachmentID(req), client: client.Host()}
+	c := &call{Config: conf, req: req, id: conf.AttachmentID(req), client: client.Host()}
+	c.linkType, c.networkObject = conf.chooseLinkType(conf.Guard), conf.NetworkObject
 	var err error
 	if c.ipamType, err = conf.IPAMType(); err != nil {
 		return nil, err
@@ -218,50 +163,30 @@ const (
 const maxAlias = 255 - 63 - 23
 
 func (c *call) validate() error {
-	t := c.linkType
-	alias := ledger.Alias(c.id, "", ipam.SharedResources{NetworkObject: t.NetworkObject, Masquerade: t.Masquerade})
+	alias := ledger.Alias(c.id, "", ipam.SharedResources{NetworkObject: c.networkObject, Masquerade: c.Masquerade})
 	switch {
 	case strings.ContainsRune(c.Master, 0):
 		return cni.ConfigErrorf("master: %q contains a zero byte", c.Master)
 	case len(alias) > maxAlias:
 		return cni.ConfigErrorf("name: %q is too long; use at most %d bytes, because the link alias has to hold it and the container ID", c.Name, len(c.Name)-(len(alias)-maxAlias))
-	case len(c.RuntimeConfig.PortMappings) > 0 && t.Veth == nil:
-		p := c.RuntimeConfig.PortMappings[0]
-		return cni.ConfigErrorf("runtimeConfig.portMappings: host port %d cannot be forwarded, because the container has its own address on the network; connect to port %d of that address, and do not publish the port. "+
-			"If another network or plugin forwards it, remove portMappings from the capabilities of this plugin", p.HostPort, p.ContainerPort)
 	case c.MTU < 0:
 		return cni.ConfigErrorf("mtu: %d is negative; use 0 for the MTU of the parent", c.MTU)
 	case c.MTU > 0 && c.MTU < MinMTU:
 		return cni.ConfigErrorf("mtu: %d is less than the %d that IPv4 needs", c.MTU, MinMTU)
 	case c.VLAN < 0 || c.VLAN > 4094:
 		return cni.ConfigErrorf("vlan: %d is not a VLAN ID from 1 to 4094", c.VLAN)
-	case t.NoParent && c.VLAN != 0:
-		return cni.ConfigErrorf("vlan: %d: this plugin creates no VLAN sub-interface; create it yourself, and set master to its name", c.VLAN)
-	case t.NoParent && c.LinkInContainer:
-		return cni.ConfigErrorf("linkInContainer: one end of the link is always on the host")
-	case t.NoParent && c.needsHostAccess():
-		return cni.ConfigErrorf("%s: not needed: the host and these containers always reach each other; remove the key", c.hostAccessKey())
-	case c.VLAN != 0 && c.LinkInContainer:
-		return cni.ConfigErrorf("vlan: %d: sub-interfaces are created on the host only, and linkInContainer is set", c.VLAN)
-	case c.AcceptRA && !t.onParentL2():
-		return cni.ConfigErrorf("acceptRA: this type of link receives no router advertisements; remove the key")
-	case c.needsHostAccess() && c.LinkInContainer:
-		return cni.ConfigErrorf("%s: cannot be combined with linkInContainer: the parent is not on the host", c.hostAccessKey())
-	case c.needsHostAccess() && t.NoHostAccessReason != "":
-		return cni.ConfigErrorf("%s: %s", c.hostAccessKey(), t.NoHostAccessReason)
-	case (c.usesShim() || len(c.Services) > 0) && c.ipamType == "":
-		return cni.ConfigErrorf("%s: needs ipam: the host reaches the container by its address", c.hostAccessKey())
-	case c.needsHostAccess() && t.sharesMAC() && c.ipamType != BuiltinIPAM:
-		return cni.ConfigErrorf("%s: needs ipam of type %q: all links of one parent have its MAC, so only the ledger shows which container has an address", c.hostAccessKey(), BuiltinIPAM)
 	}
-	if err := c.validateBandwidth(); err != nil {
+	if err := c.linkType.validate(c); err != nil {
 		return err
+	}
+	if c.AcceptRA && !c.linkType.isOnLAN() {
+		return cni.ConfigErrorf("acceptRA: this type of link receives no router advertisements; remove the key")
 	}
 	switch c.ConflictDetection {
 	case "", DetectOff:
 		return nil
 	case DetectFast, DetectThorough:
-		if t.onParentL2() {
+		if c.linkType.isOnLAN() {
 			return nil
 		}
 		return cni.ConfigErrorf("conflictDetection: %q is not supported: this type of link cannot probe the network for its addresses; use off or remove the key", c.ConflictDetection)
@@ -309,10 +234,6 @@ func (c *call) otherIPAM() cni.DelegatedPlugin {
 	return cni.DelegatedPlugin{Type: c.ipamType, Conf: c.req.Stdin}
 }
 
-// isRouted reports whether the host has a route to each address of the container, and is its gateway, at link.GatewayAddr. It is
-// false with Veth.Bridge, where the gateway is an address of the bridge.
-func (c *call) isRouted() bool { return c.linkType.Veth != nil && c.linkType.Veth.Routed }
-
 // AttachmentID returns the ID of the attachment that a request names.
 func (c *Config) AttachmentID(req *cni.Request) ipam.AttachmentID {
 	return ipam.AttachmentID{Network: c.Name, ContainerID: req.ContainerID, IfName: req.IfName}
@@ -351,8 +272,8 @@ func hasAlias(l rtnl.Link, id ipam.AttachmentID) bool {
 // mayBelongTo reports whether a link of the container is that of the attachment, or probably
 // is: it has the name and the kind, but no alias. The reference plugins set none, and an ADD
 // that was killed may not have set it yet.
-func (t LinkType) mayBelongTo(l rtnl.Link, id ipam.AttachmentID) bool {
-	return belongsTo(l, id) || l.Name == id.IfName && l.Kind == t.Kind && l.Alias == ""
+func mayBelongTo(l rtnl.Link, id ipam.AttachmentID, kind string) bool {
+	return belongsTo(l, id) || l.Name == id.IfName && l.Kind == kind && l.Alias == ""
 }
 
 // belongsTo reports whether a link has the name and the alias of the attachment. It is safe

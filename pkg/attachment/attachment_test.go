@@ -10,7 +10,7 @@ import (
 // TestValidate: errors of the configuration say what to change.
 func TestValidate(t *testing.T) {
 	t.Parallel()
-	routed := LinkType{Kind: "veth", NoParent: true, Veth: &Veth{Routed: true}}
+	routed := Routed{}
 	for _, tt := range []struct {
 		name string
 		conf Config
@@ -19,8 +19,8 @@ func TestValidate(t *testing.T) {
 		{"n", Config{VLAN: 100, PluginLinkType: routed}, "vlan: 100: this plugin creates no VLAN sub-interface; create it yourself"},
 		{"n", Config{Services: []string{"10.96.0.0/12"}, PluginLinkType: routed}, "services: not needed: the host and these containers always reach each other"},
 		{"n", Config{ConflictDetection: DetectFast, PluginLinkType: routed}, "this type of link cannot probe the network"},
-		{strings.Repeat("n", 156), Config{}, ""},
-		{strings.Repeat("n", 160), Config{}, "use at most 156 bytes"},
+		{strings.Repeat("n", 156), Config{PluginLinkType: macvlan}, ""},
+		{strings.Repeat("n", 160), Config{PluginLinkType: macvlan}, "use at most 156 bytes"},
 	} {
 		tt.conf.Name = tt.name
 		c := &call{Config: &tt.conf, linkType: tt.conf.PluginLinkType, id: tt.conf.AttachmentID(&cni.Request{ContainerID: "c1", IfName: "eth0"})}

@@ -1,18 +1,5 @@
 package attachment
 
-import (
-	"github.com/underlay-cni/underlay/pkg/cni"
-)
-
-// validateBandwidth refuses a limit that the link cannot have.
-func (c *call) validateBandwidth() error {
-	b := c.RuntimeConfig.Bandwidth
-	if b.IngressRate > 0 && !c.linkType.isVeth() {
-		return cni.ConfigErrorf("runtimeConfig.bandwidth: ingressRate needs a veth pair; set guard to true, or remove the ingress limit")
-	}
-	return nil
-}
-
 // limitBandwidth limits egress by a qdisc on the container's interface, and ingress by one on the host end of the veth pair. A container
 // with CAP_NET_ADMIN can remove the first; with guard, the eBPF programs then drop what exceeds the limit by more than 10 per cent.
 func (a *attempt) limitBandwidth() error {

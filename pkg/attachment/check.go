@@ -12,7 +12,6 @@ import (
 	current "github.com/containernetworking/cni/pkg/types/100"
 
 	"github.com/underlay-cni/underlay/pkg/cni"
-	"github.com/underlay-cni/underlay/pkg/link"
 	"github.com/underlay-cni/underlay/pkg/rtnl"
 )
 
@@ -89,11 +88,11 @@ func Check(ctx context.Context, req *cni.Request, conf *Config) error {
 
 // checkInterface compares the interface want of prev, its addresses and its routes with the kernel.
 func (c *call) checkInterface(ctx context.Context, containerNL, parentNL *rtnl.Handle, prev *current.Result, want *current.Interface, addrs []netip.Prefix) error {
-	p, err := c.findParent(parentNL, c.actualMasterName(containerNL, parentNL))
+	p, err := c.linkType.findParent(c, parentNL, c.actualMasterName(containerNL, parentNL))
 	if err != nil {
 		return err
 	}
-	lowerOrPeer, err := c.checkLowerOrPeer(parentNL, p)
+	lowerOrPeer, err := c.linkType.checkHost(c, parentNL, p)
 	if err != nil {
 		return err
 	}
@@ -101,20 +100,14 @@ func (c *call) checkInterface(ctx context.Context, containerNL, parentNL *rtnl.H
 	if err != nil {
 		return err
 	}
-	if c.linkType.guarded {
-		if err := c.checkGuard(ctx, parentNL, lowerOrPeer); err != nil {
-			return err
-		}
+	if err := c.linkType.checkGuard(ctx, c, parentNL, lowerOrPeer); err != nil {
+		return err
 	}
 	if err := checkAddresses(containerNL, l, addrs); err != nil {
 		return err
 	}
-	if c.isRouted() && slices.ContainsFunc(addrs, func(a netip.Prefix) bool { return a.Addr().Is4() }) {
-		// For IPv6 the entry is optional: the host end has the gateway address and answers
-		// neighbour solicitations.
-		if err := checkNeighbour(containerNL, l, link.GatewayAddr(true), link.GatewayMAC()); err != nil {
-			return err
-		}
+	if err := c.linkType.checkGateways(containerNL, l, addrs); err != nil {
+		return err
 	}
 	return checkRoutes(containerNL, l, prev.Routes)
 }
@@ -123,11 +116,11 @@ func (c *call) checkInterface(ctx context.Context, containerNL, parentNL *rtnl.H
 // name of the parent that the link has: the default route may have changed since the ADD.
 func (c *call) actualMasterName(containerNL, parentNL *rtnl.Handle) string {
 	name := c.masterName()
-	if name != "" || c.linkType.NoParent {
+	if name != "" {
 		return name
 	}
 	l, err := containerNL.LinkByName(c.req.IfName)
-	if err != nil || l.Kind != c.linkType.Kind {
+	if err != nil || l.Kind != c.linkType.Kind() {
 		return "" // checkLink reports that
 	}
 	parent, err := parentNL.LinkByIndex(l.Parent)
@@ -138,26 +131,6 @@ func (c *call) actualMasterName(containerNL, parentNL *rtnl.Handle) string {
 		return ""
 	}
 	return parent.Name
-}
-
-// checkLowerOrPeer returns the interface that the kernel has to show as the link's parent (IFLA_LINK):
-// the host end of the veth pair, the VLAN sub-interface, or the parent.
-func (c *call) checkLowerOrPeer(parentNL *rtnl.Handle, p parent) (rtnl.Link, error) {
-	if c.linkType.isVeth() {
-		return c.checkVeth(parentNL)
-	}
-	if p.onDemandVLAN == 0 {
-		return p.Link, nil
-	}
-	name := link.VLANName(p.Name, p.onDemandVLAN)
-	l, err := parentNL.LinkByName(name)
-	switch {
-	case err != nil:
-		return l, cni.CheckErrorf("vlan: %w", err)
-	case l.VLAN != p.onDemandVLAN || l.Parent != p.Index:
-		return l, cni.CheckErrorf("vlan: %q is not VLAN %d of %q", name, p.onDemandVLAN, p.Name)
-	}
-	return l, nil
 }
 
 func (c *call) checkLink(containerNL *rtnl.Handle, lowerOrPeer rtnl.Link, want *current.Interface) (rtnl.Link, error) {
@@ -171,15 +144,15 @@ func (c *call) checkLink(containerNL *rtnl.Handle, lowerOrPeer rtnl.Link, want *
 		mac = lowerOrPeer.MAC // it may have changed since the ADD
 	}
 	switch diff := c.linkType.Diff(l); {
-	case l.Kind != c.linkType.Kind:
-		return l, cni.CheckErrorf("interface %q is %s, but must be of type %s", l.Name, describeKind(l), c.linkType.Kind)
+	case l.Kind != c.linkType.Kind():
+		return l, cni.CheckErrorf("interface %q is %s, but must be of type %s", l.Name, describeKind(l), c.linkType.Kind())
 	case diff != "":
 		return l, cni.CheckErrorf("interface %q: %s", l.Name, diff)
 	case !l.Up:
 		return l, cni.CheckErrorf("interface %q is down", l.Name)
 	// If the master is itself a macvlan, the kernel puts the new macvlan on the master's parent; ipvlan likewise.
 	case l.Parent != lowerOrPeer.Index && !(lowerOrPeer.Kind == l.Kind && l.Parent == lowerOrPeer.Parent):
-		if c.linkType.isVeth() {
+		if c.linkType.Kind() == "veth" {
 			return l, cni.CheckErrorf("interface %q is not the peer of %q", l.Name, lowerOrPeer.Name)
 		}
 		return l, cni.CheckErrorf("interface %q is not on %q", l.Name, lowerOrPeer.Name)
@@ -201,7 +174,7 @@ func (c *call) wantMTU(inResult int) (lowest, highest int) {
 		return 0, inResult // tuning may have lowered it, without a change of the result
 	case c.MTU == 0:
 		return 0, math.MaxInt
-	case c.linkType.isVeth():
+	case c.linkType.Kind() == "veth":
 		return 0, c.MTU // vxlan in mode routed may have lowered it
 	}
 	return c.MTU, c.MTU
@@ -243,14 +216,4 @@ func checkRoutes(h *rtnl.Handle, l rtnl.Link, want []*types.Route) error {
 		}
 	}
 	return nil
-}
-
-// checkNeighbour checks that a permanent neighbour entry exists. A routed container needs one for its IPv4 gateway, because the host
-// answers ARP requests for that address (proxy ARP) only if the host has a default route.
-func checkNeighbour(h *rtnl.Handle, l rtnl.Link, addr netip.Addr, mac net.HardwareAddr) error {
-	have, err := h.PermanentNeighs(l.Index)
-	if err != nil || slices.ContainsFunc(have, func(n rtnl.Neigh) bool { return n.Dst == addr && bytes.Equal(n.LLAddr, mac) }) {
-		return err
-	}
-	return cni.CheckErrorf("interface %q has no permanent neighbour entry for %s; run in its namespace: ip neigh replace %[2]s lladdr %s dev %[1]s", l.Name, addr, mac)
 }

@@ -23,7 +23,7 @@ import (
 // bringUpAndProbe brings the link up and sends the first probe.
 func (a *attempt) bringUpAndProbe() error {
 	// The prober must be opened in the namespace of the interface on which replies arrive.
-	onParent := a.needsProber() && a.linkType.RepliesOnParent
+	onParent := a.needsProber() && a.linkType.repliesOnParent()
 	if onParent && !a.LinkInContainer {
 		if err := a.openProberOnParent(); err != nil {
 			return err
@@ -113,11 +113,11 @@ func (a *attempt) setLinkUp() error {
 	}
 	alias := ledger.Alias(a.id, a.allocation.Record.Tenant, a.allocation.Record.Shared)
 	mac := a.linkMAC
-	if a.linkType.InheritsMAC { // an ipvlan link refuses even the MAC that it has
+	if a.linkType.inheritsMAC() { // an ipvlan link refuses even the MAC that it has
 		mac = a.requestedMAC
 	}
 	err := retryWhile(rtnl.ErrMACInUse, func() error { return a.containerNL.SetUp(a.index, alias, mac) })
-	if err != nil || !a.linkType.InheritsMAC {
+	if err != nil || !a.linkType.inheritsMAC() {
 		return a.explainMACInUse(err)
 	}
 	l, err := a.containerNL.LinkByIndex(a.index)
@@ -183,14 +183,14 @@ func (a *attempt) configure(ctx context.Context, hostAddrOf map[netip.Prefix]net
 		}
 	}
 	fault.Point("attachment.addressed")
-	if err := a.addGateways(); err != nil {
+	if err := a.linkType.addGateways(a); err != nil {
 		return err
 	}
 	if err := a.addRoutes(ctx); err != nil {
 		return err
 	}
 	var shimMAC net.HardwareAddr
-	if !a.linkType.Layer3 {
+	if a.linkType.isOnLAN() {
 		shimMAC = a.shim.MAC
 	}
 	if err := ConnectContainerToHost(a.containerNL, a.index, hostAddrOf, shimMAC); err != nil {

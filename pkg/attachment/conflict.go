@@ -43,26 +43,10 @@ func conflictOf(found []acd.Conflict, err error) error {
 	return e
 }
 
-// conflictDetection returns how conflicts on a parent are detected, and whether new addresses
-// are announced to neighbours. In a VXLAN segment with our IPAM, both are disabled by default,
-// because the agents know the node of each address.
-func (c *call) conflictDetection(p parent) (detection string, announces bool) {
-	explicitlyOn := c.ConflictDetection != "" && c.ConflictDetection != DetectOff
-	switch {
-	case !c.linkType.onParentL2():
-		return DetectOff, c.linkType.Veth != nil && !c.linkType.Veth.Routed // to neighbours on the bridge
-	case p.vni != 0 && c.ipamType == BuiltinIPAM && !explicitlyOn:
-		return DetectOff, false
-	case c.ConflictDetection == "":
-		return DetectFast, true
-	}
-	return c.ConflictDetection, true
-}
-
 // needsProber reports whether the link probes for its addresses or announces them.
 func (a *attempt) needsProber() bool { return a.announces && len(a.linkAddrs) > 0 }
 
-// openProberOnParent opens the prober for a link with RepliesOnParent, in the namespace of the
+// openProberOnParent opens the prober for a link whose replies arrive there, in the namespace of the
 // parent. If the link shares the parent's MAC, it also sends the probe, from the parent,
 // because the kernel queues broadcasts of the link, which would delay the probe.
 func (a *attempt) openProberOnParent() error {
@@ -76,7 +60,7 @@ func (a *attempt) openProberOnParent() error {
 // always leave from the link.
 func (a *attempt) probeFromLink() (err error) {
 	own := rtnl.Link{Name: a.req.IfName, Index: a.index, MAC: a.linkMAC}
-	if a.linkType.RepliesOnParent {
+	if a.linkType.repliesOnParent() {
 		err = a.prober.SendFrom(own)
 	} else {
 		err = a.openProber(own)

@@ -19,7 +19,7 @@ import (
 
 // Del detaches the container. A missing namespace, parent or record is not an error.
 func Del(ctx context.Context, req *cni.Request, conf *Config) error {
-	t, id := conf.effectiveLinkType(), conf.AttachmentID(req)
+	t, id := conf.chooseLinkType(conf.Guard), conf.AttachmentID(req)
 	ipamType, err := conf.IPAMType()
 	if err != nil { // if this DEL failed, the runtime would repeat it for ever
 		fmt.Fprintln(os.Stderr, "underlay:", err)
@@ -35,43 +35,40 @@ func Del(ctx context.Context, req *cni.Request, conf *Config) error {
 	if err := t.deleteGuardEntries(ctx, c.RunDir(), id); err != nil {
 		fmt.Fprintln(os.Stderr, "underlay:", err) // the next GC deletes what is left
 	}
-	path, match := req.Netns, t.mayBelongTo
+	path, match := req.Netns, func(l rtnl.Link, id ipam.AttachmentID) bool { return mayBelongTo(l, id, t.Kind()) }
 	if path == "" { // nerdctl detaches a running container like this
 		path, match = sandboxOf(conf, req.IfName), belongsTo
 	}
 	linkDeletedIn, linkErr := deleteLinkAt(path, id.IfName, func(l rtnl.Link) bool { return match(l, id) })
-	linkErr = errors.Join(linkErr, t.deleteVeth(ctx, id))
+	linkErr = errors.Join(linkErr, t.deleteHostEnd(id), t.tearDown(ctx, id))
 	if linkErr != nil {
 		return errors.Join(err, linkErr)
 	}
 	fault.Point("attachment.deleted")
-	withoutVeth := t
-	withoutVeth.Veth = nil // TearDown has run
-	found, releaseErr := release(ctx, c, withoutVeth, ipam.ReleaseRequest{Attachment: id}, linkDeletedIn)
-	if !found && t.Veth == nil {
+	found, releaseErr := release(ctx, c, conf, ipam.ReleaseRequest{Attachment: id}, linkDeletedIn)
+	if !found {
 		// There is no record; perhaps the ledger was lost. Take the shared resources from the
 		// configuration. If this fails, the next GC deletes them.
-		if err := deleteUnused(ctx, c, conf); err != nil {
+		if err := t.deleteUnused(ctx, c, conf); err != nil {
 			fmt.Fprintln(os.Stderr, "underlay:", err)
 		}
 	}
 	return errors.Join(err, releaseErr)
 }
 
-// release deletes the link of an attachment and what only it uses on the host, and then its
+// release deletes the link of an attachment and the VLAN and host shim that only it uses, and then its
 // record. linkDeletedIn is the namespace in which the caller has deleted the link; the zero value
 // if it has not deleted it. If the record names another namespace, release deletes the link there:
 // the runtime may have passed no namespace or a wrong one. found is false if there was no record.
-func release(ctx context.Context, c *client.Client, t LinkType, req ipam.ReleaseRequest, linkDeletedIn netns.ID) (found bool, err error) {
+func release(ctx context.Context, c *client.Client, conf *Config, req ipam.ReleaseRequest, linkDeletedIn netns.ID) (found bool, err error) {
 	return releaseUnderLock(ctx, c, req, func(r ipam.AttachmentRecord) (unlock func(), err error) {
 		// The record decides: the key guard may have been removed from the configuration after the ADD.
-		recorded, guardRemoved := t, r.Shared.Guard && !t.guarded
-		recorded.guarded = r.Shared.Guard
+		recorded, guardRemoved := conf.chooseLinkType(r.Shared.Guard), r.Shared.Guard && !conf.Guard
 		if guardRemoved || linkDeletedIn == (netns.ID{}) || linkDeletedIn != (netns.ID{Dev: r.Netns.Dev, Inode: r.Netns.Inode}) {
 			if err := recorded.deleteGuardEntries(ctx, c.RunDir(), r.Attachment); err != nil {
 				fmt.Fprintln(os.Stderr, "underlay:", err) // as in Del
 			}
-			if err := errors.Join(recorded.deleteVeth(ctx, r.Attachment), recorded.deleteRecordedLink(r)); err != nil {
+			if err := errors.Join(recorded.deleteHostEnd(r.Attachment), deleteRecordedLink(r, recorded.Kind())); err != nil {
 				return nil, err
 			}
 		}
@@ -160,7 +157,7 @@ func deleteLinkAt(path, name string, match func(rtnl.Link) bool) (id netns.ID, e
 }
 
 // deleteRecordedLink deletes the link of an attachment in the recorded namespace.
-func (t LinkType) deleteRecordedLink(r ipam.AttachmentRecord) error {
+func deleteRecordedLink(r ipam.AttachmentRecord, kind string) error {
 	if r.Netns.Inode == 0 {
 		return nil
 	}
@@ -176,7 +173,7 @@ func (t LinkType) deleteRecordedLink(r ipam.AttachmentRecord) error {
 	// another container's namespace may have this inode now, and the link may be that of an
 	// ADD in progress: keep it.
 	cookieKnown := r.Netns.Cookie != 0
-	if belongsTo(l, r.Attachment) || cookieKnown && t.mayBelongTo(l, r.Attachment) && link.IsUnfinished(l) {
+	if belongsTo(l, r.Attachment) || cookieKnown && mayBelongTo(l, r.Attachment, kind) && link.IsUnfinished(l) {
 		return h.DeleteLink(l.Index)
 	}
 	return nil

@@ -18,15 +18,12 @@ import (
 func TestDelTearsDownOnce(t *testing.T) {
 	h := newOwnHost(t)
 	calls := 0
-	veth := LinkType{
-		Kind: "veth", Create: link.Veth{}.Create, Diff: func(rtnl.Link) string { return "" }, NoParent: true,
-		Veth: &Veth{
-			SetUp: func(_ context.Context, h *rtnl.Handle, e VethAttachment) error {
-				return link.ConfigureHostVeth(h, e.HostEnd.Index, e.Alias)
-			},
-			TearDown: func(context.Context, *rtnl.Handle, ipam.AttachmentID) error { calls++; return nil },
+	veth := Routed{Veth: Veth{
+		SetUp: func(_ context.Context, h *rtnl.Handle, e VethAttachment) error {
+			return link.ConfigureHostVeth(h, e.HostEnd.Index, e.Alias)
 		},
-	}
+		TearDown: func(context.Context, *rtnl.Handle, ipam.AttachmentID) error { calls++; return nil },
+	}}
 	conf := &Config{ConflictDetection: DetectOff, PluginLinkType: veth}
 	conf.Name = "lan"
 	conf.IPAM = json.RawMessage(`{"type": "underlay", "subnet": "192.0.2.0/24"}`)
@@ -46,7 +43,7 @@ func TestDelTearsDownOnce(t *testing.T) {
 // container with this MAC would receive nothing.
 func TestDelAfterGuard(t *testing.T) {
 	h := newOwnHost(t)
-	conf := &Config{Master: "eth1", ConflictDetection: DetectOff, PluginLinkType: LinkType{Kind: "macvlan", GuardMode: guard.ModeBridge}}
+	conf := &Config{Master: "eth1", ConflictDetection: DetectOff, PluginLinkType: macvlan}
 	conf.Name = "lan"
 	conf.IPAM = json.RawMessage(`{"type": "underlay", "subnet": "192.0.2.0/24"}`)
 	for _, netnsGone := range []bool{false, true} {

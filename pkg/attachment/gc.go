@@ -11,7 +11,6 @@ import (
 	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/client"
 	"github.com/underlay-cni/underlay/pkg/cni"
-	"github.com/underlay-cni/underlay/pkg/link"
 	"github.com/underlay-cni/underlay/pkg/netns"
 	"github.com/underlay-cni/underlay/pkg/rtnl"
 )
@@ -19,7 +18,7 @@ import (
 // GC releases attachments of this network that were added before the call and that the runtime does not
 // list as valid, if this runtime added them or their namespace is gone. It deletes their links first.
 func GC(ctx context.Context, req *cni.Request, conf *Config) error {
-	t := conf.effectiveLinkType()
+	t := conf.chooseLinkType(conf.Guard)
 	valid, err := conf.ValidAttachments()
 	if err != nil {
 		return err
@@ -30,54 +29,16 @@ func GC(ctx context.Context, req *cni.Request, conf *Config) error {
 	}
 	c := client.Host()
 	errs := []error{c.Collect(ctx, conf.Name, client.Runtime(req.Path), valid.Has, func(r ipam.ReleaseRequest) error {
-		_, err := release(ctx, c, t, r, netns.ID{})
+		_, err := release(ctx, c, conf, r, netns.ID{})
 		return err
 	})}
 	// An ADD that finds its pool full releases the records of deleted containers, but not the
 	// links that these shared.
-	if t.Veth != nil {
-		err = t.Veth.deleteUnused(ctx, conf.Name)
-	} else {
-		err = deleteUnused(ctx, c, conf)
-	}
-	errs = append(errs, err, t.pruneGuard(ctx, c.RunDir()))
+	errs = append(errs, t.tearDown(ctx, ipam.AttachmentID{Network: conf.Name}), t.deleteUnused(ctx, c, conf), t.pruneGuard(ctx, c.RunDir()))
 	if ipamType != "" && ipamType != BuiltinIPAM {
 		errs = append(errs, cni.DelegatedPlugin{Type: ipamType, Conf: req.Stdin}.GC(ctx))
 	}
 	return errors.Join(errs...)
-}
-
-// deleteUnused deletes the VLAN sub-interface and the host shim of a configuration if no
-// attachment in the ledger uses them.
-func deleteUnused(ctx context.Context, c *client.Client, conf *Config) error {
-	s := ipam.SharedResources{Parent: conf.masterName(), VLAN: conf.VLAN, HostAccess: conf.usesShim()}
-	if _, _, hasVLAN := link.SplitVLAN(s.Parent); !hasVLAN && !s.UsesSharedLink() {
-		return nil
-	}
-	h, err := rtnl.Open()
-	if err != nil {
-		return err
-	}
-	defer h.Close()
-	if s.Parent == "" {
-		if s.Parent, err = h.DefaultRouteLink(); errors.Is(err, rtnl.ErrNotFound) {
-			return nil // it is not known which interface the attachments had
-		}
-		if err != nil {
-			return err
-		}
-	}
-	base, id, err := splitVLAN(h, s.Parent)
-	if err != nil {
-		return err
-	}
-	if id != 0 {
-		s.Parent, s.VLAN = base, id
-	}
-	if l, err := h.LinkByName(s.Parent); err == nil {
-		s.Parent = l.Name // Master may be an alternative name
-	}
-	return ReleaseShared(ctx, c.Ledger, ipam.AttachmentRecord{Shared: s})
 }
 
 // Status reports why an ADD would fail: with code 50, unless the configuration is invalid or another
@@ -106,7 +67,7 @@ func Status(ctx context.Context, req *cni.Request, conf *Config) error {
 		// Without master and prevResult, an earlier plugin of the chain may create the parent during the ADD. So it is not an error if no
 		// parent is found now.
 		mayBeChained := conf.Master == "" && len(conf.RawPrevResult) == 0
-		if _, err := c.findParent(h, c.masterName()); err != nil && !(mayBeChained && errors.Is(err, rtnl.ErrNotFound)) {
+		if _, err := c.linkType.findParent(c, h, c.masterName()); err != nil && !(mayBeChained && errors.Is(err, rtnl.ErrNotFound)) {
 			return cni.Errorf(cni.CodeNotAvailable, "%w", err)
 		}
 	}

@@ -23,7 +23,7 @@ import (
 // own probes. If there is no parent, as for a routed hostgw on a host without a default route, it returns all
 // addresses of the host.
 func (a *attempt) addressesToExclude() ([]netip.Addr, error) {
-	on, err := a.hostInterface()
+	on, err := a.linkType.hostInterface(a)
 	if errors.Is(err, rtnl.ErrNotFound) {
 		if !a.needsHostAccess() {
 			return nil, nil // it does not exist yet, so it has no address
@@ -39,18 +39,6 @@ func (a *attempt) addressesToExclude() ([]netip.Addr, error) {
 		out[i] = p.Addr()
 	}
 	return out, err
-}
-
-// hostInterface returns the interface with the host's addresses on the container's network:
-// the bridge, the VLAN sub-interface, or the parent.
-func (a *attempt) hostInterface() (rtnl.Link, error) {
-	switch v := a.linkType.Veth; {
-	case v != nil && v.Bridge != "":
-		return a.parentNL.LinkByName(v.Bridge)
-	case a.parent.onDemandVLAN != 0:
-		return a.parentNL.LinkByName(link.VLANName(a.parent.Name, a.parent.onDemandVLAN))
-	}
-	return a.parent.Link, nil
 }
 
 // hostAddrsOn returns the host's addresses on lower and, with hostAccess, also those on
@@ -90,25 +78,6 @@ func (a *attempt) chooseHostAddresses() (map[netip.Prefix]netip.Addr, error) {
 			a.hostAccessKey(), a.parent.Name)
 	}
 	return chosen, nil
-}
-
-// checkRPFilter returns an error if strict rp_filter would drop packets to the host. Packets from
-// a link that shares the parent's MAC arrive on the parent, but the route to the container uses
-// the shim. The parent belongs to the administrator, so the error has the command that changes it.
-func (a *attempt) checkRPFilter(hostAddrOf map[netip.Prefix]netip.Addr) error {
-	hasIPv4 := false // rp_filter is for IPv4 only
-	for p := range hostAddrOf {
-		hasIPv4 = hasIPv4 || p.Addr().Is4()
-	}
-	if !hasIPv4 || !a.linkType.sharesMAC() || a.linkType.Layer3 {
-		return nil
-	}
-	strict, err := link.IsStrictRPFilter(a.lower.Name)
-	if err != nil || !strict {
-		return err
-	}
-	return cni.Errorf(cni.CodeParent, "%s: rp_filter is 1 on %q, so the host would drop packets from its containers; run: %s",
-		a.hostAccessKey(), a.lower.Name, link.LooseRPFilterCommand(a.lower.Name))
 }
 
 // syncShim syncs the routes of the host shim with the ledger. This creates the routes by which
@@ -250,10 +219,9 @@ func (c *call) serviceRoutes(index int, addrs []netip.Prefix, hostAddrOf map[net
 		hasFamily := func(a netip.Prefix) bool { return a.Addr().Is4() == dst.Addr().Is4() }
 		first := slices.IndexFunc(addrs, func(a netip.Prefix) bool { return hasFamily(a) && hostAddrOf[a].IsValid() })
 		switch {
-		case first >= 0 && c.linkType.Layer3:
-			out = append(out, rtnl.Route{Index: index, Dst: dst})
 		case first >= 0:
-			out = append(out, rtnl.Route{Index: index, Dst: dst, Via: hostAddrOf[addrs[first]]})
+			via, _ := c.linkType.nextHop(hostAddrOf[addrs[first]], dst.Addr().Is4())
+			out = append(out, rtnl.Route{Index: index, Dst: dst, Via: via})
 		case slices.ContainsFunc(addrs, hasFamily):
 			return nil, cni.ConfigErrorf("services[%d]: the container cannot reach %s through the host, whose parent interface has no address of that family", i, dst)
 		}

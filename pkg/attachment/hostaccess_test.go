@@ -120,7 +120,7 @@ func TestRelease(t *testing.T) {
 		want int
 	}{{a, perContainer}, {a, perContainer}, {b, 0}, {b, 0}} {
 		must(t, h.Do(func() error {
-			_, err := release(t.Context(), h.client, LinkType{}, ipam.ReleaseRequest{Attachment: step.r.Attachment}, netns.ID{})
+			_, err := release(t.Context(), h.client, &Config{PluginLinkType: macvlan}, ipam.ReleaseRequest{Attachment: step.r.Attachment}, netns.ID{})
 			return err
 		}))
 		h.wantRoutes(t, "released "+step.r.Attachment.ContainerID, step.want)
@@ -219,7 +219,7 @@ func TestDeleteUnused(t *testing.T) {
 	must(t, err)
 	deleteUnused := func() {
 		t.Helper()
-		must(t, h.Do(func() error { return deleteUnused(t.Context(), h.client, &Config{HostAccess: true}) }))
+		must(t, h.Do(func() error { return macvlan.deleteUnused(t.Context(), h.client, &Config{HostAccess: true}) }))
 	}
 	deleteUnused()
 	h.wantRoutes(t, "without a default route", perContainer)

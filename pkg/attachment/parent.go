@@ -2,19 +2,21 @@ package attachment
 
 import (
 	"bytes"
+	"cmp"
+	"context"
 	"errors"
 	"fmt"
+	"net/netip"
 
 	"github.com/underlay-cni/underlay/ipam"
-	"github.com/underlay-cni/underlay/ipam/ledger"
+	"github.com/underlay-cni/underlay/ipam/client"
 	"github.com/underlay-cni/underlay/pkg/cni"
 	"github.com/underlay-cni/underlay/pkg/link"
-	"github.com/underlay-cni/underlay/pkg/netns"
 	"github.com/underlay-cni/underlay/pkg/rtnl"
 )
 
 // parent is the parent interface of an attachment. The link is created on it or on its VLAN
-// sub-interface; see attempt.lower. With LinkType.NoParent, it holds the uplink: the interface that
+// sub-interface; see attempt.lower. With a Veth, it holds the uplink: the interface that
 // master names, or that of the default route; zero if there is none.
 type parent struct {
 	rtnl.Link
@@ -40,47 +42,69 @@ func (c *Config) masterName() string {
 	return ""
 }
 
-// findParent returns the parent interface. h is a handle on its namespace. If name is "", the
-// parent is the interface of the default route. Master "eth0.100" and master "eth0" with vlan
-// 100 give the same result, so the ledger counts their users together.
-func (c *call) findParent(h *rtnl.Handle, name string) (p parent, err error) {
+// onParent has what all links on a parent have in common.
+type onParent struct {
+	ethernet
+	unguarded
+}
+
+func (onParent) isOnLAN() bool { return true }
+
+// validateKeys refuses what no link on a parent supports. noHostAccess is why hostAccess cannot work; "" if it can.
+func (onParent) validateKeys(c *call, noHostAccess string) error {
+	switch {
+	case len(c.RuntimeConfig.PortMappings) > 0:
+		p := c.RuntimeConfig.PortMappings[0]
+		return cni.ConfigErrorf("runtimeConfig.portMappings: host port %d cannot be forwarded, because the container has its own address on the network; connect to port %d of that address, and do not publish the port. "+
+			"If another network or plugin forwards it, remove portMappings from the capabilities of this plugin", p.HostPort, p.ContainerPort)
+	case c.VLAN != 0 && c.LinkInContainer:
+		return cni.ConfigErrorf("vlan: %d: sub-interfaces are created on the host only, and linkInContainer is set", c.VLAN)
+	case c.needsHostAccess() && c.LinkInContainer:
+		return cni.ConfigErrorf("%s: cannot be combined with linkInContainer: the parent is not on the host", c.hostAccessKey())
+	case c.needsHostAccess() && noHostAccess != "":
+		return cni.ConfigErrorf("%s: %s", c.hostAccessKey(), noHostAccess)
+	case (c.usesShim() || len(c.Services) > 0) && c.ipamType == "":
+		return cni.ConfigErrorf("%s: needs ipam: the host reaches the container by its address", c.hostAccessKey())
+	case c.RuntimeConfig.Bandwidth.IngressRate > 0 && !c.Guard:
+		return cni.ConfigErrorf("runtimeConfig.bandwidth: ingressRate needs a veth pair; set guard to true, or remove the ingress limit")
+	}
+	return nil
+}
+
+// findParent gives the same result for master "eth0.100" as for master "eth0" with vlan 100, so the ledger counts their
+// users together.
+func (onParent) findParent(c *call, h *rtnl.Handle, name string) (p parent, err error) {
 	if _, err := c.PrevResult(); err != nil {
 		return p, err
 	}
-	if c.linkType.NoParent {
-		name = c.Master // the interfaces of prevResult belong to another link
-	}
 	if name == "" {
 		if name, err = link.DefaultParent(h); err != nil {
-			if c.linkType.NoParent && errors.Is(err, rtnl.ErrNotFound) {
-				return p, nil
-			}
-			return p, cni.Errorf(cni.CodeParent, "master: is missing, and no interface can be chosen: %w; set master", err)
+			return p, noDefaultParent(err)
 		}
 	}
-	if c.LinkInContainer || c.linkType.NoParent {
-		if p.Link, err = link.FindParent(h, name); err != nil {
-			return p, cni.Errorf(cni.CodeParent, "master: %w", err)
-		}
-	} else if p, err = c.findHostParent(h, name); err != nil {
-		return p, err
+	if c.LinkInContainer {
+		p, err = findNamedParent(h, name)
+	} else {
+		p, err = c.findHostParent(h, name)
 	}
 	switch {
-	case c.linkType.NoParent:
+	case err != nil:
+		return p, err
 	case c.MTU > p.MTU:
 		return p, cni.ConfigErrorf("mtu: %d is more than the %d of master %q", c.MTU, p.MTU, p.Name)
-	case c.linkType.sharesMAC() && c.usesShim() && p.onDemandVLAN != 0:
-		// A VLAN sub-interface that is created on demand has no IPv4 address, so the kernel would drop what containers send to the host.
-		return p, cni.ConfigErrorf("%s: the host needs an address in VLAN %d; set guard, or create the VLAN yourself, add an address, and use it as master: %s",
-			c.hostAccessKey(), p.onDemandVLAN, createVLANCommand(p.Name, p.onDemandVLAN))
-	case c.linkType.sharesMAC():
-		// "podman network reload" requests the MAC that the link had.
-		if c.requestedMAC != nil && !bytes.Equal(c.requestedMAC, p.MAC) {
-			return p, cni.ConfigErrorf("mac: %s: this type of link has the MAC of its parent, which is %s; remove mac from the configuration or the request (runtimeConfig, CNI_ARGS), or use macvlan", c.requestedMAC, p.MAC)
-		}
-		c.requestedMAC = nil
-	case c.requestedMAC != nil && bytes.Equal(c.requestedMAC, p.MAC) && !c.linkType.InheritsMAC:
+	case c.requestedMAC != nil && bytes.Equal(c.requestedMAC, p.MAC) && !c.linkType.inheritsMAC():
 		return p, cni.ConfigErrorf("mac: %s is the MAC of master %q itself", c.requestedMAC, p.Name)
+	}
+	return p, nil
+}
+
+func noDefaultParent(reason error) error {
+	return cni.Errorf(cni.CodeParent, "master: is missing, and no interface can be chosen: %w; set master", reason)
+}
+
+func findNamedParent(h *rtnl.Handle, name string) (p parent, err error) {
+	if p.Link, err = link.FindParent(h, name); err != nil {
+		return p, cni.Errorf(cni.CodeParent, "master: %w", err)
 	}
 	return p, nil
 }
@@ -153,126 +177,104 @@ func splitVLAN(h *rtnl.Handle, name string) (parent string, id int, err error) {
 	return p.Name, l.VLAN, nil
 }
 
-// sharedResources returns what the attachment shares with others on the host. A parent in the
-// container is unrelated to a host interface of the same name.
-func (c *call) sharedResources(p parent) ipam.SharedResources {
-	s := ipam.SharedResources{VLAN: p.onDemandVLAN, HostAccess: c.usesShim(), NetworkObject: c.linkType.NetworkObject, Masquerade: c.linkType.Masquerade}
-	if !c.LinkInContainer {
-		s.ParentMode, s.Segment.VNI = c.linkType.ParentMode, p.vni
+func (onParent) prepareParent(a *attempt) error {
+	return link.DisableRAIfUnused(a.parentNL, a.parent.Link)
+}
+
+func (onParent) hostInterface(a *attempt) (rtnl.Link, error) {
+	if a.parent.onDemandVLAN != 0 {
+		return a.parentNL.LinkByName(link.VLANName(a.parent.Name, a.parent.onDemandVLAN))
 	}
-	// A guarded link is a veth pair, so the kernel does not show its parent. Record the parent for the agent.
-	if !s.IsEmpty() || c.linkType.guarded && c.linkType.Veth == nil {
+	return a.parent.Link, nil
+}
+
+// sharedResources has nothing for a parent in the container, which is unrelated to a host interface of the same name.
+func (onParent) sharedResources(c *call, p parent) ipam.SharedResources {
+	s := ipam.SharedResources{VLAN: p.onDemandVLAN, HostAccess: c.usesShim(), Segment: ipam.Segment{VNI: p.vni}}
+	if s != (ipam.SharedResources{}) {
 		s.Parent = p.Name
 	}
-	s.Guard = c.Guard
 	return s
 }
 
-// modeIsSafe reports whether it is certain that this link does not change the mode of other links on the parent. If not,
-// checkParentMode finds out.
-//
-// All ipvlan links on a parent have one mode. The kernel silently changes it for all of them
-// when a link with another mode is created. Therefore an ADD records its mode first, and then
-// looks for conflicting users:
-//
-//   - Fast path: the ledger has no other mode, and an existing link has this one. A later ADD
-//     with another mode finds the record of this ADD.
-//   - Otherwise the ADD searches all namespaces (checkParentMode), and creates its link, under
-//     the lock of the parent. So the next ADD finds the link.
-func (a *attempt) modeIsSafe() bool {
-	if a.linkType.ParentMode == "" {
-		return true
+// conflictDetection is off by default in a VXLAN segment with our IPAM, and so are announcements, because the agents
+// know the node of each address.
+func (onParent) conflictDetection(c *call, p parent) (detection string, announces bool) {
+	if p.vni != 0 && c.ipamType == BuiltinIPAM && cmp.Or(c.ConflictDetection, DetectOff) == DetectOff {
+		return DetectOff, false
 	}
-	if len(a.allocation.OtherMode) > 0 {
-		return false
-	}
-	for _, other := range a.allocation.SameMode {
-		if a.hasLinkOfSameMode(other) {
-			return true
+	return cmp.Or(c.ConflictDetection, DetectFast), true
+}
+
+func (onParent) needsParentLock(*attempt) bool { return false }
+
+// prepareChild is prepareLink for a macvlan or ipvlan. createShim creates the host shim, if hostAccess needs one.
+func (a *attempt) prepareChild(createShim func(*rtnl.Handle, link.Target) (int, error)) (t link.Target, err error) {
+	if a.usesShim() {
+		a.shim, err = link.EnsureShim(a.parentNL, a.lower, a.linkType.Kind(), createShim)
+		if errors.Is(err, link.ErrBusy) {
+			return t, a.busy(err)
+		}
+		if err != nil {
+			return t, cni.Errorf(cni.CodeParent, "%w", err)
 		}
 	}
-	return false
+	t = link.Target{Name: a.req.IfName, NetnsFd: a.containerNS.Fd(), Parent: a.lower.Index, MAC: a.linkMAC, MTU: a.MTU}
+	if a.LinkInContainer {
+		t.NetnsFd = -1 // the namespace of the handle, which is the container's
+	}
+	return t, nil
 }
 
-// hasLinkOfSameMode reports whether the link of another attachment exists on the same interface, with the
-// mode of this link. The record does not prove that: the ADD may not have created the link yet, or
-// the container may have been deleted.
-func (a *attempt) hasLinkOfSameMode(other ipam.AttachmentRecord) bool {
-	ns, ok := openRecorded(other.Netns)
-	if !ok {
-		return false
-	}
-	defer ns.Close()
-	h, err := rtnl.OpenAt(ns.Fd())
-	if err != nil {
-		return false
-	}
-	defer h.Close()
-	l, err := h.LinkByName(other.Attachment.IfName)
-	return err == nil && belongsTo(l, other.Attachment) && l.Parent == a.lower.Index && a.linkType.Diff(l) == ""
-}
+func (onParent) prepareHost(context.Context, *attempt, map[netip.Prefix]netip.Addr) error { return nil }
+func (onParent) deleteHostEnd(ipam.AttachmentID) error                                    { return nil }
+func (onParent) tearDown(context.Context, ipam.AttachmentID) error                        { return nil }
 
-// openRecorded opens a recorded namespace by its path. ok is false if the path now belongs to
-// another namespace.
-func openRecorded(n ipam.Netns) (_ *netns.NS, ok bool) {
-	ns, err := netns.Open(n.Path)
-	if err != nil {
-		return nil, false
+// checkHost returns the VLAN sub-interface, or the parent.
+func (onParent) checkHost(_ *call, h *rtnl.Handle, p parent) (rtnl.Link, error) {
+	if p.onDemandVLAN == 0 {
+		return p.Link, nil
 	}
-	if !ledger.SameNetns(ns, n) {
-		ns.Close()
-		return nil, false
-	}
-	return ns, true
-}
-
-// checkParentMode returns an error if this link would change the mode of other links. The
-// caller holds the lock of the parent. If an earlier ADD of this attachment created its link
-// in another mode, checkParentMode deletes that link first.
-func (a *attempt) checkParentMode() error {
-	if err := a.deleteOwnLinkOfOtherMode(); err != nil {
-		return err
-	}
-	const hint = "all links on a parent share the mode: use the same mode, another master, or a vlan"
-	found, conflicting, err := a.linkType.FindOthers(a.parentNL, a.lower)
+	name := link.VLANName(p.Name, p.onDemandVLAN)
+	l, err := h.LinkByName(name)
 	switch {
 	case err != nil:
-		return err
-	case conflicting != "":
-		return cni.Errorf(cni.CodeParent, "master: %q already has %s, and this link would be %s; %s", a.lower.Name, conflicting, a.linkType.ParentMode, hint)
-	case found:
-		return nil
+		return l, cni.CheckErrorf("vlan: %w", err)
+	case l.VLAN != p.onDemandVLAN || l.Parent != p.Index:
+		return l, cni.CheckErrorf("vlan: %q is not VLAN %d of %q", name, p.onDemandVLAN, p.Name)
 	}
-	// An ADD with another mode may be on the fast path of modeIsSafe: it saw a link that has been deleted since, and creates its own link
-	// without the lock. So a record with another mode counts as an ADD in progress if its namespace still exists. Records in this
-	// container's namespace do not count: this ADD holds its lock, so no other ADD is running there.
-	for _, r := range a.allocation.OtherMode {
-		ns, ok := openRecorded(r.Netns)
-		if !ok {
-			continue
-		}
-		ns.Close()
-		if ns.ID() != a.containerNS.ID() {
-			return cni.Errorf(cni.CodeParent, "master: %q: attachment %s is being added with %s, but this link would have %s; %s",
-				a.lower.Name, r.Attachment, r.Shared.ParentMode, a.linkType.ParentMode, hint)
-		}
-	}
-	return nil
+	return l, nil
 }
 
-// deleteOwnLinkOfOtherMode deletes the link of an earlier ADD of this attachment if it has
-// another mode. If this ADD then fails, it releases the addresses.
-func (a *attempt) deleteOwnLinkOfOtherMode() error {
-	l, err := a.containerNL.LinkByName(a.req.IfName)
-	if errors.Is(err, rtnl.ErrNotFound) {
+// deleteUnused deletes the VLAN sub-interface and the host shim of a configuration if no
+// attachment in the ledger uses them.
+func (onParent) deleteUnused(ctx context.Context, c *client.Client, conf *Config) error {
+	s := ipam.SharedResources{Parent: conf.masterName(), VLAN: conf.VLAN, HostAccess: conf.usesShim()}
+	if _, _, hasVLAN := link.SplitVLAN(s.Parent); !hasVLAN && !s.UsesSharedLink() {
 		return nil
 	}
+	h, err := rtnl.Open()
 	if err != nil {
-		return fmt.Errorf("CNI_IFNAME: %w", err)
+		return err
 	}
-	if !belongsTo(l, a.id) || a.linkType.Diff(l) == "" {
-		return nil
+	defer h.Close()
+	if s.Parent == "" {
+		if s.Parent, err = h.DefaultRouteLink(); errors.Is(err, rtnl.ErrNotFound) {
+			return nil // it is not known which interface the attachments had
+		}
+		if err != nil {
+			return err
+		}
 	}
-	a.allocation.Existing = false
-	return a.containerNL.DeleteLink(l.Index)
+	base, id, err := splitVLAN(h, s.Parent)
+	if err != nil {
+		return err
+	}
+	if id != 0 {
+		s.Parent, s.VLAN = base, id
+	}
+	if l, err := h.LinkByName(s.Parent); err == nil {
+		s.Parent = l.Name // Master may be an alternative name
+	}
+	return ReleaseShared(ctx, c.Ledger, ipam.AttachmentRecord{Shared: s})
 }

@@ -24,8 +24,11 @@ func TestRequestedMAC(t *testing.T) {
 		}{
 			{true, eth1.MAC, true}, {true, net.HardwareAddr{2, 0, 0, 0, 0, 1}, false}, {false, eth1.MAC, false}, {false, net.HardwareAddr{2, 0, 0, 0, 0, 1}, true},
 		} {
-			c := &call{Config: &Config{}, linkType: LinkType{InheritsMAC: tt.shares}, requestedMAC: tt.mac}
-			_, err := c.findParent(nl, "eth1")
+			c := &call{Config: &Config{}, linkType: macvlan, requestedMAC: tt.mac}
+			if tt.shares {
+				c.linkType = Ipvlan{}
+			}
+			_, err := c.linkType.findParent(c, nl, "eth1")
 			// The kernel refuses even the same MAC for an ipvlan link.
 			if (err == nil) != tt.want || tt.want && (c.requestedMAC == nil) != tt.shares {
 				t.Errorf("%+v: MAC %s, %v", tt, c.requestedMAC, err)

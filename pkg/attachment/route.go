@@ -1,6 +1,7 @@
 package attachment
 
 import (
+	"cmp"
 	"context"
 	"net"
 	"net/netip"
@@ -19,41 +20,11 @@ import (
 	"github.com/underlay-cni/underlay/pkg/rtnl"
 )
 
-// addGateways makes those gateways reachable that are in no subnet of the container.
-func (a *attempt) addGateways() error {
-	if a.isRouted() {
-		return a.addHostGateways()
-	}
-	return a.addOnlinkGateways()
-}
-
-// addHostGateways makes the host reachable as the gateway of a routed container: by a permanent
-// neighbour entry and, for IPv4, an on-link route. The IPv6 entry only saves the first neighbour
-// solicitation, so CHECK does not require it.
-func (a *attempt) addHostGateways() error {
-	for _, p := range a.linkAddrs {
-		gateway := link.GatewayAddr(p.Addr().Is4())
-		if err := a.containerNL.SetNeigh(a.index, gateway, link.GatewayMAC()); err != nil {
-			return err
-		}
-		if gateway.Is6() {
-			continue
-		}
-		if err := a.addOnlinkRoute(gateway); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
 // addOnlinkGateways adds an on-link route to each gateway outside of the container's subnets,
 // because plugins such as sbr do not set onlink.
 func (a *attempt) addOnlinkGateways() error {
-	if a.linkType.Layer3 {
-		return nil
-	}
 	for _, ip := range a.ipamResult.IPs {
-		gw := addrOf(ip.Gateway)
+		gw, _ := a.linkType.nextHop(addrOf(ip.Gateway), addrOf(ip.Address.IP).Is4())
 		onSubnet := slices.ContainsFunc(a.linkAddrs, func(p netip.Prefix) bool { return p.Contains(gw) })
 		if !gw.IsValid() || onSubnet || gw.Is6() && gw.IsLinkLocalUnicast() {
 			continue
@@ -83,16 +54,14 @@ func (a *attempt) addRoutes(ctx context.Context) error {
 		}
 		defaults[is4] = d
 	}
-	if !a.linkType.onParentL2() {
+	if !a.linkType.isOnLAN() {
 		a.completeRoutes(defaults)
 	}
 	for _, r := range a.ipamResult.Routes {
 		out := routeOf(r)
-		out.Index, out.Onlink = a.index, a.isRouted()
+		out.Index = a.index
 		is4 := out.Dst.Addr().Is4()
-		if !out.Via.IsValid() && !a.linkType.Layer3 {
-			out.Via = a.gateway(is4)
-		}
+		out.Via, out.Onlink = a.linkType.nextHop(cmp.Or(out.Via, a.gateway(is4)), is4)
 		if out.Metric == 0 {
 			out.Metric = defaults[is4].metric // two interfaces may have routes to the same network
 		}
@@ -200,24 +169,16 @@ func (a *attempt) completeRoutes(defaults map[bool]defaultRoute) {
 	a.ipamResult.Routes = routes
 }
 
-// viaHost returns a route from IPAM with the host as its gateway if the host routes to each
-// address of the container, and without a gateway on a layer 3 link.
+// viaHost returns a route from IPAM with the next hop that the link uses.
 func (a *attempt) viaHost(r types.Route) *types.Route {
-	switch {
-	case a.linkType.Layer3:
-		r.GW = nil
-	case a.isRouted():
-		r.GW = link.GatewayAddr(isIPv4(&r)).AsSlice()
-	}
+	via, _ := a.linkType.nextHop(addrOf(r.GW), isIPv4(&r))
+	r.GW = via.AsSlice()
 	return &r
 }
 
 func (a *attempt) newRoute(to netip.Prefix, metric int) *types.Route {
-	r := &types.Route{Dst: net.IPNet{IP: to.Addr().AsSlice(), Mask: net.CIDRMask(to.Bits(), to.Addr().BitLen())}, Priority: metric}
-	if gw := a.gateway(to.Addr().Is4()); !a.linkType.Layer3 && gw.IsValid() {
-		r.GW = gw.AsSlice()
-	}
-	return r
+	dst := net.IPNet{IP: to.Addr().AsSlice(), Mask: net.CIDRMask(to.Bits(), to.Addr().BitLen())}
+	return a.viaHost(types.Route{Dst: dst, GW: a.gateway(to.Addr().Is4()).AsSlice(), Priority: metric})
 }
 
 // subnetOf is the subnet of an address; in a routed pool that of the whole pool, not only of this node's block.

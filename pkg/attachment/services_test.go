@@ -9,7 +9,6 @@ import (
 	current "github.com/containernetworking/cni/pkg/types/100"
 
 	"github.com/underlay-cni/underlay/pkg/cni"
-	"github.com/underlay-cni/underlay/pkg/link"
 	"github.com/underlay-cni/underlay/pkg/rtnl"
 	"github.com/underlay-cni/underlay/pkg/testutil"
 )
@@ -31,9 +30,7 @@ func TestServices(t *testing.T) {
 		t.Run(tt.name, func(t *testing.T) {
 			h, container := newOwnHost(t), testutil.NewNetns(t)
 			testutil.Exec(t, h.NS, "ip", "addr", "add", "2001:db8::1/64", "dev", "eth1", "nodad")
-			kind := LinkType{Kind: "macvlan", Create: link.Macvlan{Mode: link.ModeBridge}.Create, Diff: func(rtnl.Link) string { return "" }}
-			kind.CreateShim = kind.Create
-			conf := &Config{Master: "eth1", ConflictDetection: DetectOff, Services: tt.services, PluginLinkType: kind}
+			conf := &Config{Master: "eth1", ConflictDetection: DetectOff, Services: tt.services, PluginLinkType: macvlan}
 			conf.Name, conf.IPAM = "lan", json.RawMessage(tt.ipam)
 			req := &cni.Request{ContainerID: "c1", IfName: "eth0", Netns: fmt.Sprintf("/proc/self/fd/%d", container.Fd())}
 			var res *current.Result

@@ -1,12 +1,12 @@
 package attachment
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"net/netip"
 
 	"github.com/underlay-cni/underlay/ipam"
+	"github.com/underlay-cni/underlay/ipam/client"
 	"github.com/underlay-cni/underlay/ipam/ledger"
 	"github.com/underlay-cni/underlay/pkg/cni"
 	"github.com/underlay-cni/underlay/pkg/fault"
@@ -14,14 +14,11 @@ import (
 	"github.com/underlay-cni/underlay/pkg/rtnl"
 )
 
-// Veth is the part of a LinkType for links that are one end of a veth pair. The other end
-// stays on the host.
+// Veth has what Routed and Bridged have in common: the link is one end of a veth pair, whose other end stays on the
+// host. It has no parent; the key master names the uplink.
 type Veth struct {
-	// Routed: the host has a route to each address of the container, and is its gateway
-	// (link.GatewayAddr). Otherwise the container uses the gateways of IPAM.
-	Routed bool
-	// Bridge is the name of the bridge that has the host end as a port; "" for none.
-	Bridge string
+	ethernet
+	unguarded
 	// SetUp configures the host end, its routes and its bridge. It runs after the addresses are allocated.
 	SetUp func(context.Context, *rtnl.Handle, VethAttachment) error
 	// TearDown runs after the pair was deleted. It deletes what else SetUp created, unless
@@ -44,24 +41,71 @@ type VethAttachment struct {
 	Allowed []netip.Prefix
 }
 
-// isVeth reports whether the link is one end of a veth pair.
-func (t LinkType) isVeth() bool { return t.Veth != nil || t.guarded }
-
 // HostVethName is the name of the host end of an attachment's veth pair.
 func HostVethName(id ipam.AttachmentID) string { return link.HostVethName(id.String()) }
 
 func hostVethAlias(id ipam.AttachmentID) string { return ledger.Alias(id, "", ipam.SharedResources{}) }
 
-// setUpVeth calls Veth.SetUp, if the plugin itself creates veth pairs. enableGuard configures the
-// host end of other guarded links.
-func (a *attempt) setUpVeth(ctx context.Context) (err error) {
-	if a.linkType.Veth == nil {
-		return nil
+// Kind implements LinkType.
+func (Veth) Kind() string { return "veth" }
+
+// Diff implements LinkType.
+func (Veth) Diff(rtnl.Link) string { return "" }
+
+func (Veth) isOnLAN() bool { return false }
+
+func (Veth) validate(c *call) error {
+	switch {
+	case c.VLAN != 0:
+		return cni.ConfigErrorf("vlan: %d: this plugin creates no VLAN sub-interface; create it yourself, and set master to its name", c.VLAN)
+	case c.LinkInContainer:
+		return cni.ConfigErrorf("linkInContainer: one end of the link is always on the host")
+	case c.needsHostAccess():
+		return cni.ConfigErrorf("%s: not needed: the host and these containers always reach each other; remove the key", c.hostAccessKey())
 	}
+	return nil
+}
+
+// findParent returns the uplink. It ignores a name from prevResult, whose interfaces belong to another link.
+func (Veth) findParent(c *call, h *rtnl.Handle, _ string) (p parent, err error) {
+	if _, err := c.PrevResult(); err != nil {
+		return p, err
+	}
+	name := c.Master
+	if name == "" {
+		if name, err = link.DefaultParent(h); errors.Is(err, rtnl.ErrNotFound) {
+			return p, nil
+		} else if err != nil {
+			return p, noDefaultParent(err)
+		}
+	}
+	return findNamedParent(h, name)
+}
+
+func (Veth) prepareParent(*attempt) error                                { return nil }
+func (Veth) needsParentLock(*attempt) bool                               { return false }
+func (Veth) prepareLink(a *attempt, _ bool) (link.Target, error)         { return a.vethTarget(), nil }
+func (Veth) deleteHostEnd(id ipam.AttachmentID) error                    { return deleteHostVeth(id) }
+func (Veth) deleteUnused(context.Context, *client.Client, *Config) error { return nil }
+
+// sharedResources has the uplink if the agent connects the network to other nodes.
+func (Veth) sharedResources(c *call, p parent) (s ipam.SharedResources) {
+	if c.networkObject != "" {
+		s.Parent = p.Name
+	}
+	return s
+}
+
+func (a *attempt) vethTarget() link.Target {
+	return link.Target{Name: a.req.IfName, NetnsFd: a.containerNS.Fd(), Peer: HostVethName(a.id), MAC: a.linkMAC, MTU: a.linkMTU()}
+}
+
+// prepareHost calls SetUp.
+func (v Veth) prepareHost(ctx context.Context, a *attempt, _ map[netip.Prefix]netip.Addr) (err error) {
 	if a.hostEnd, err = a.parentNL.LinkByName(HostVethName(a.id)); err != nil {
 		return err
 	}
-	err = a.linkType.Veth.SetUp(ctx, a.parentNL, VethAttachment{
+	err = v.SetUp(ctx, a.parentNL, VethAttachment{
 		Attachment: a.id, HostEnd: a.hostEnd, Alias: hostVethAlias(a.id), Uplink: a.parent.Link, Addresses: a.allocated, Allowed: a.allowed,
 	})
 	fault.Point("attachment.veth")
@@ -74,56 +118,34 @@ func (a *attempt) setUpVeth(ctx context.Context) (err error) {
 	return link.WaitOperational(a.containerNL, a.index) // this end came up first
 }
 
-// deleteVeth deletes the host end of the veth pair, which also deletes the end in the
-// container, and calls TearDown.
-func (t LinkType) deleteVeth(ctx context.Context, id ipam.AttachmentID) error {
-	if !t.isVeth() {
-		return nil
-	}
+func (v Veth) tearDown(ctx context.Context, id ipam.AttachmentID) error {
 	h, err := rtnl.Open()
 	if err != nil {
 		return err
 	}
 	defer h.Close()
-	err = link.DeleteHostVeth(h, HostVethName(id), hostVethAlias(id))
-	if t.Veth != nil {
-		err = errors.Join(err, t.Veth.TearDown(ctx, h, id))
-	}
-	return err
+	return v.TearDown(ctx, h, id)
 }
 
-// deleteUnused calls TearDown with only the name of the network, to delete what earlier attachments of
-// the network have left on the host.
-func (v *Veth) deleteUnused(ctx context.Context, network string) error {
+func deleteHostVeth(id ipam.AttachmentID) error {
 	h, err := rtnl.Open()
 	if err != nil {
 		return err
 	}
 	defer h.Close()
-	return v.TearDown(ctx, h, ipam.AttachmentID{Network: network})
+	return link.DeleteHostVeth(h, HostVethName(id), hostVethAlias(id))
 }
 
-// checkVeth returns the host end of the veth pair, after checking it.
-func (c *call) checkVeth(h *rtnl.Handle) (rtnl.Link, error) {
+// checkHostVeth returns the host end of the veth pair, after checking it.
+func (c *call) checkHostVeth(h *rtnl.Handle) (rtnl.Link, error) {
 	l, err := h.LinkByName(HostVethName(c.id))
 	switch alias := hostVethAlias(c.id); {
-	case errors.Is(err, rtnl.ErrNotFound) && c.linkType.Veth == nil:
-		return l, cni.CheckErrorf("guard: the host's end of the veth pair: %w; if the container was attached before guard was set, restart it", err)
 	case err != nil:
 		return l, cni.CheckErrorf("the host's end of the veth pair: %w", err)
 	case l.Alias != alias:
 		return l, cni.CheckErrorf("the host's end of the veth pair: %q has alias %q, not %q", l.Name, l.Alias, alias)
-	case !l.Up && !c.linkType.guarded: // see checkGuard
+	case !l.Up && !c.Guard: // see checkGuard
 		return l, cni.CheckErrorf("the host's end of the veth pair: %q is down", l.Name)
-	case c.isRouted() && !bytes.Equal(l.MAC, link.GatewayMAC()):
-		return l, cni.CheckErrorf("the host's end of the veth pair: %q has MAC %s, and the container knows it as %s", l.Name, l.MAC, link.GatewayMAC())
-	}
-	if v := c.linkType.Veth; v != nil && v.Bridge != "" {
-		bridge, err := h.LinkByName(v.Bridge)
-		port, portErr := h.BridgePort(l.Index)
-		if err != nil || portErr != nil || l.Master != bridge.Index || !port.Hairpin {
-			return l, cni.CheckErrorf("the host's end of the veth pair: %q is not a port of bridge %q, or is not in hairpin mode", l.Name, v.Bridge)
-		}
 	}
 	return l, nil
 }

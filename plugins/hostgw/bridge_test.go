@@ -18,6 +18,14 @@ func TestMain(m *testing.M) {
 	m.Run()
 }
 
+// createdBy is a LinkType whose links a test creates.
+type createdBy struct {
+	attachment.LinkType
+	create func(link.Target) int
+}
+
+func (c createdBy) Create(_ *rtnl.Handle, t link.Target) (int, error) { return c.create(t), nil }
+
 // The announcement of a container reaches the bridge although the kernel is slow to act on the carrier of the new port.
 // A busy kernel is slow by chance. It is slow on purpose, for up to a second, if both ends of a pair have one index.
 func TestAnnouncementAfterLateCarrier(t *testing.T) {
@@ -32,11 +40,11 @@ func TestAnnouncementAfterLateCarrier(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		c.PluginLinkType.Create = func(_ *rtnl.Handle, to link.Target) (int, error) {
+		c.PluginLinkType = createdBy{c.PluginLinkType, func(to link.Target) int {
 			testutil.Batch(t, host, "ip", fmt.Sprintf("link add %s index %d type veth peer name %s index %[2]d netns /proc/%[4]d/fd/%d",
 				to.Peer, index, to.Name, os.Getpid(), container.Fd()))
-			return index, nil
-		}
+			return index
+		}}
 		req := &cni.Request{ContainerID: fmt.Sprint("c", index), IfName: "eth0", Netns: fmt.Sprint("/proc/self/fd/", container.Fd())}
 		var mac string
 		if err := host.Do(func() error {

@@ -37,7 +37,7 @@ type config struct {
 func parse(stdin []byte) (*config, error) {
 	c := &config{}
 	err := cni.Decode(stdin, c) // it decodes the other keys, too
-	c.PluginLinkType = c.linkType()
+	c.PluginLinkType, c.NetworkObject, c.Masquerade = c.linkType(), c.network(), c.IPMasq
 	if err != nil {
 		return c, err
 	}
@@ -81,21 +81,11 @@ func (c *config) network() string {
 }
 
 func (c *config) linkType() attachment.LinkType {
-	var pair link.Veth
-	if c.Bridge == "" {
-		pair.MAC = link.GatewayMAC()
+	pair := attachment.Veth{SetUp: c.setUp, TearDown: c.tearDown}
+	if c.Bridge != "" {
+		return attachment.Bridged{Veth: pair, Bridge: c.Bridge}
 	}
-	return attachment.LinkType{
-		Kind:     "veth",
-		Create:   pair.Create,
-		Diff:     func(rtnl.Link) string { return "" },
-		NoParent: true,
-		Veth: &attachment.Veth{
-			Routed: c.Bridge == "", Bridge: c.Bridge, SetUp: c.setUp, TearDown: c.tearDown,
-		},
-		NetworkObject: c.network(),
-		Masquerade:    c.IPMasq,
-	}
+	return attachment.Routed{Veth: pair}
 }
 
 // setUp connects the host's end of a veth pair to the bridge or to the host's routes.

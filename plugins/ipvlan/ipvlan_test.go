@@ -41,26 +41,11 @@ func TestLoad(t *testing.T) {
 	}
 }
 
-func TestLinkType(t *testing.T) {
-	t.Parallel()
-	for mode, layer3 := range map[string]bool{"l2": false, "l3": true, "l3s": true} {
-		for flag, access := range map[string]bool{"bridge": true, "private": false, "vepa": false} {
-			k := (&config{Mode: mode, Flag: flag}).linkType()
-			if k.Layer3 != layer3 || (k.NoHostAccessReason == "") != access {
-				t.Errorf("%s, %s: layer 3 %v, no host access %q", mode, flag, k.Layer3, k.NoHostAccessReason)
-			}
-			if want := "ipvlan mode " + mode + ", flag " + flag; k.ParentMode != want {
-				t.Errorf("parent mode %q, want %q", k.ParentMode, want)
-			}
-		}
-	}
-}
-
 func FuzzLoad(f *testing.F) {
 	f.Add([]byte(`{"name":"n","mode":"l3s","flag":"private","vlan":5,"ipam":{"type":"underlay"}}`))
 	f.Fuzz(func(t *testing.T, data []byte) {
 		conf, err := load(data)
-		if conf == nil || conf.PluginLinkType.Create == nil || err == nil && conf.PluginLinkType.Diff(rtnl.Link{}) == "" {
+		if conf == nil || conf.PluginLinkType == nil || err == nil && conf.PluginLinkType.Diff(rtnl.Link{}) == "" {
 			t.Fatalf("loaded %+v, %v", conf, err)
 		}
 	})

@@ -12,7 +12,6 @@ import (
 	"github.com/underlay-cni/underlay/pkg/attachment"
 	"github.com/underlay-cni/underlay/pkg/cni"
 	"github.com/underlay-cni/underlay/pkg/link"
-	"github.com/underlay-cni/underlay/pkg/rtnl"
 )
 
 func main() { os.Exit(attachment.Plugin("macvlan", load).Main()) }
@@ -42,7 +41,9 @@ func load(stdin []byte) (*attachment.Config, error) {
 	if err == nil {
 		err = serr
 	}
-	c.PluginLinkType = c.linkType(sources)
+	c.PluginLinkType = attachment.Macvlan{
+		Macvlan: link.Macvlan{Mode: c.Mode, BCQueueLen: c.BCQueueLen, NoPromisc: c.NoPromisc, SourceMACs: sources},
+	}
 	return &c.Config, err
 }
 
@@ -64,34 +65,4 @@ func (c *config) validate() (sources []net.HardwareAddr, err error) {
 		sources = append(sources, mac)
 	}
 	return sources, nil
-}
-
-func (c *config) linkType(sources []net.HardwareAddr) attachment.LinkType {
-	t := attachment.LinkType{
-		Kind:            "macvlan",
-		Create:          link.Macvlan{Mode: c.Mode, BCQueueLen: c.BCQueueLen, NoPromisc: c.NoPromisc, SourceMACs: sources}.Create,
-		Diff:            c.diff,
-		InheritsMAC:     c.Mode == link.ModePassthru,
-		ExclusiveParent: c.Mode == link.ModePassthru,
-		RepliesOnParent: c.Mode == link.ModeSource,
-		CreateShim:      link.Macvlan{Mode: link.ModeBridge}.Create,
-	}
-	switch c.Mode {
-	case link.ModeBridge, link.ModePrivate, link.ModeVEPA:
-		t.GuardMode = c.Mode
-	default:
-		t.NoGuardReason = fmt.Sprintf("not supported with mode %s; use bridge, private or vepa", c.Mode)
-	}
-	if c.Mode != link.ModeBridge {
-		t.NoHostAccessReason = fmt.Sprintf("needs mode bridge: in mode %s, the parent forwards no packets between the host shim and containers", c.Mode)
-	}
-	return t
-}
-
-// diff ignores the list of source MACs, which `underlayctl` changes while the link exists.
-func (c *config) diff(l rtnl.Link) string {
-	if l.Mode != c.Mode {
-		return fmt.Sprintf("is in mode %s, not %s", l.Mode, c.Mode)
-	}
-	return ""
 }

@@ -30,7 +30,7 @@ func TestLoad(t *testing.T) {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel()
 			conf, err := load([]byte(tt.conf))
-			if conf.PluginLinkType.Kind != "macvlan" {
+			if conf.PluginLinkType.Kind() != "macvlan" {
 				t.Errorf("link type %+v", conf.PluginLinkType)
 			}
 			if tt.want == "" {
@@ -50,7 +50,7 @@ func FuzzLoad(f *testing.F) {
 	f.Add([]byte(`{"name":"n","mode":"source","sourceMACs":["02:00:00:00:00:01"],"mtu":1400,"ipam":{"type":"underlay"}}`))
 	f.Fuzz(func(t *testing.T, data []byte) {
 		conf, err := load(data)
-		if conf == nil || conf.PluginLinkType.Create == nil || err == nil && conf.PluginLinkType.Diff(rtnl.Link{}) == "" {
+		if conf == nil || conf.PluginLinkType == nil || err == nil && conf.PluginLinkType.Diff(rtnl.Link{}) == "" {
 			t.Fatalf("loaded %+v, %v", conf, err)
 		}
 	})
