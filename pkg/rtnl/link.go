@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net"
 	"net/netip"
+	"slices"
 
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
@@ -105,7 +106,9 @@ func ByIndex(index int) netlink.Link {
 // LinkByName finds a link by its name or an alternative name. The error wraps
 // ErrNotFound if there is none.
 func (h *Handle) LinkByName(name string) (Link, error) {
-	return h.findLink(fmt.Sprintf("%q", name), func(n *netlink.Handle) (netlink.Link, error) { return n.LinkByName(name) })
+	return h.findLink(fmt.Sprintf("%q", name),
+		func(n *netlink.Handle) (netlink.Link, error) { return n.LinkByName(name) },
+		func(l netlink.Link) bool { return l.Attrs().Name == name || slices.Contains(l.Attrs().AltNames, name) })
 }
 
 // LinkByIndex finds a link by its index. The error wraps ErrNotFound if there is
@@ -114,11 +117,23 @@ func (h *Handle) LinkByIndex(index int) (Link, error) {
 	if index <= 0 {
 		return Link{}, fmt.Errorf("index %d: %w", index, ErrNotFound)
 	}
-	return h.findLink(fmt.Sprintf("index %d", index), func(n *netlink.Handle) (netlink.Link, error) { return n.LinkByIndex(index) })
+	return h.findLink(fmt.Sprintf("index %d", index),
+		func(n *netlink.Handle) (netlink.Link, error) { return n.LinkByIndex(index) },
+		func(l netlink.Link) bool { return l.Attrs().Index == index })
 }
 
-func (h *Handle) findLink(what string, find func(*netlink.Handle) (netlink.Link, error)) (Link, error) {
+// findLink calls find. is recognises the link in the result of longLinks.
+func (h *Handle) findLink(what string, find func(*netlink.Handle) (netlink.Link, error), is func(netlink.Link) bool) (Link, error) {
 	l, err := read(h, find)
+	if errors.Is(err, unix.EINVAL) {
+		var all []netlink.Link
+		if all, err = h.longLinks(); err == nil {
+			if i := slices.IndexFunc(all, is); i >= 0 {
+				return toLink(all[i]), nil
+			}
+			return Link{}, fmt.Errorf("%s: %w", what, ErrNotFound)
+		}
+	}
 	switch {
 	case errors.As(err, new(netlink.LinkNotFoundError)), errors.Is(err, unix.ERANGE): // ERANGE: longer than any name
 		return Link{}, fmt.Errorf("%s: %w", what, ErrNotFound)
@@ -131,6 +146,9 @@ func (h *Handle) findLink(what string, find func(*netlink.Handle) (netlink.Link,
 // Links lists the links of the namespace.
 func (h *Handle) Links() ([]Link, error) {
 	all, err := read(h, (*netlink.Handle).LinkList)
+	if errors.Is(err, unix.EINVAL) {
+		all, err = h.longLinks()
+	}
 	if err != nil {
 		return nil, fmt.Errorf("list links: %w", err)
 	}

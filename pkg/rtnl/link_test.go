@@ -242,3 +242,34 @@ func TestOpen(t *testing.T) {
 	_, err = OpenAt(int(null.Fd()))
 	wantError(t, err, "enter netns: invalid argument")
 }
+
+// A container with CAP_NET_ADMIN can make the description of its link longer than the library's buffer. DEL and the
+// rebuild of the ledger still have to read the link.
+func TestLongLink(t *testing.T) {
+	t.Parallel()
+	s := newHost(t)
+	const names = 490 // the kernel allows 64 KiB of them
+	var commands strings.Builder
+	for i := range names {
+		fmt.Fprintf(&commands, "link property add dev eth1 altname %0127d\n", i)
+	}
+	index := s.link(t, "eth1").Index
+	s.ip(t, commands.String())
+	for range 2 {
+		byIndex, err := s.h.LinkByIndex(index)
+		must(t, err)
+		all, err := s.h.Links()
+		must(t, err)
+		if len(all) != 3 {
+			t.Fatalf("%d links, want 3", len(all))
+		}
+		for _, l := range []Link{byIndex, s.link(t, "eth1"), all[2]} {
+			if l.Name != "eth1" || len(l.AltNames) != names {
+				t.Errorf("%q with %d alternative names", l.Name, len(l.AltNames))
+			}
+		}
+		if _, err := s.h.LinkByName("none"); !errors.Is(err, ErrNotFound) {
+			t.Errorf("a missing link: %v", err)
+		}
+	}
+}
