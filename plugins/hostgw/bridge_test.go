@@ -6,6 +6,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/pkg/attachment"
 	"github.com/underlay-cni/underlay/pkg/cni"
 	"github.com/underlay-cni/underlay/pkg/link"
@@ -29,14 +30,15 @@ func (c createdBy) Create(_ *rtnl.Handle, t link.Target) (int, error) { return c
 // The announcement of a container reaches the bridge although the kernel is slow to act on the carrier of the new port.
 // A busy kernel is slow by chance. It is slow on purpose, for up to a second, if both ends of a pair have one index.
 func TestAnnouncementAfterLateCarrier(t *testing.T) {
-	t.Parallel()
-	host, dir := testutil.NewNetns(t), t.TempDir()
+	t.Setenv(ipam.RunDirEnv, t.TempDir())
+	t.Setenv(ipam.DataDirEnv, t.TempDir())
+	host := testutil.NewNetns(t)
 	testutil.Batch(t, host, "ip", "link add br0 up address 02:00:00:00:00:02 type bridge\naddr add 10.5.0.1/24 dev br0")
 	for index := 100; index < 103; index++ {
 		container, addr := testutil.NewNetns(t), fmt.Sprint("10.5.0.", index)
 		testutil.Batch(t, host, "ip", "neigh add "+addr+" lladdr 02:00:00:00:00:01 nud stale dev br0")
-		c, err := parse(fmt.Appendf(nil, `{"name": "n", "bridge": "br0", "runDir": %q, "dataDir": %[1]q,
-			"ipam": {"type": "underlay", "subnet": "10.5.0.0/24"}, "runtimeConfig": {"ips": [%q]}}`, dir, addr))
+		c, err := parse(fmt.Appendf(nil, `{"name": "n", "bridge": "br0",
+			"ipam": {"type": "underlay", "subnet": "10.5.0.0/24"}, "runtimeConfig": {"ips": [%q]}}`, addr))
 		if err != nil {
 			t.Fatal(err)
 		}
