@@ -113,7 +113,7 @@ uninstall: ## remove what install put there, and put back what it replaced
 	# Only the program can do it, so it comes first; if it refuses, everything stays.
 	agent=$(SBINDIR)/underlayd
 	if [ -z "$(DESTDIR)" ] && [ -e "$$agent" ] && is_ours "$$agent"; then
-		"$$agent" --remove || [ -n "$(FORCE)" ]
+		"$$agent" remove || [ -n "$(FORCE)" ]
 	fi
 	for file in $(DESTDIR)$(BINDIR)/* $(DESTDIR)$(SBINDIR)/underlay{ctl,d}; do
 		if [ ! -f "$$file" ] || ! is_ours "$$file"; then

@@ -27,10 +27,10 @@ spec:
       containers:
         - name: cleanup
           image: ghcr.io/underlay-cni/underlay:0.1.0
-          args: [--clean]
+          args: [clean]
           securityContext: {privileged: true}
           readinessProbe:
-            exec: {command: [/underlayd, --clean, --check]}
+            exec: {command: [/underlayd, clean, status]}
             periodSeconds: 5
             timeoutSeconds: 5
           volumeMounts:

@@ -4,7 +4,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"net"
-	"net/http"
 	"net/netip"
 	"path/filepath"
 	"strings"
@@ -12,7 +11,7 @@ import (
 
 	"github.com/underlay-cni/underlay/e2e/binaries"
 	"github.com/underlay-cni/underlay/e2e/e2etest"
-	"github.com/underlay-cni/underlay/pkg/agent/api"
+	"github.com/underlay-cni/underlay/ipam/client"
 )
 
 // TestSecondaryNetworks: clients behind the gateway of a pod's secondary networks, here two on one subnet, reach its addresses there. The default
@@ -28,7 +27,7 @@ func TestSecondaryNetworks(t *testing.T) {
 	for _, addr := range e2etest.FarAddrs {
 		e2etest.Exec(t, b.H2.Namespace, "ip", "addr", "add", addr.String(), "dev", "lo")
 	}
-	var networks []api.PodNetwork
+	var networks []client.PodNetwork
 	for i := range 2 {
 		plugin := e2etest.Keys{"type": "macvlan", "master": "eth1", "ipam": json.RawMessage(fmt.Sprintf(`{"type": "underlay",
 			"ranges": [[{"subnet": "192.0.2.0/24", "rangeStart": "192.0.2.1%d0", "rangeEnd": "192.0.2.1%[1]d9", "gateway": "192.0.2.2"}],
@@ -37,15 +36,9 @@ func TestSecondaryNetworks(t *testing.T) {
 		if i == 1 {
 			plugin["services"] = []string{"10.5.0.0/16", "fd05::/32"}
 		}
-		networks = append(networks, api.PodNetwork{Name: fmt.Sprint("default/lan", i), IfName: fmt.Sprint("net", i+1), Config: json.RawMessage(e2etest.Chain(t, fmt.Sprint("lan", i), plugin))})
+		networks = append(networks, client.PodNetwork{Name: fmt.Sprint("default/lan", i), IfName: fmt.Sprint("net", i+1), Config: json.RawMessage(e2etest.Chain(t, fmt.Sprint("lan", i), plugin))})
 	}
-	socket, err := net.Listen("unix", filepath.Join(b.H1.RunDir, api.SocketName))
-	if err != nil {
-		t.Fatal(err)
-	}
-	agent := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _ = json.NewEncoder(w).Encode(networks) })}
-	go agent.Serve(socket)
-	defer agent.Close()
+	serveNetworks(t, b.H1.RunDir, networks)
 
 	var first e2etest.Keys
 	if err := json.Unmarshal([]byte(e2etest.HostgwConf(t, b.H1, nil)), &first); err != nil {
@@ -87,4 +80,22 @@ func TestSecondaryNetworks(t *testing.T) {
 		}
 		a.Del()
 	}
+}
+
+// serveNetworks answers each request on the agent's socket with the networks of a pod, until the test ends.
+func serveNetworks(t *testing.T, runDir string, networks []client.PodNetwork) {
+	t.Helper()
+	socket, err := net.Listen("unix", filepath.Join(runDir, client.Socket))
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { socket.Close() })
+	go func() {
+		for c, err := socket.Accept(); err == nil; c, err = socket.Accept() {
+			if json.NewDecoder(c).Decode(new(client.Request)) == nil {
+				_ = json.NewEncoder(c).Encode(client.Response{Networks: networks})
+			}
+			c.Close()
+		}
+	}()
 }

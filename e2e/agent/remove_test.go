@@ -10,7 +10,7 @@ import (
 	"github.com/underlay-cni/underlay/e2e/lab"
 )
 
-// TestRemove: `underlayd --remove` deletes everything that agents maintain on a host, and
+// TestRemove: `underlayd remove` deletes everything that agents maintain on a host, and
 // nothing of other programs. It refuses while the agent runs or a container is attached.
 func TestRemove(t *testing.T) {
 	t.Parallel()
@@ -43,12 +43,12 @@ func TestRemove(t *testing.T) {
 	}
 	remove := func(refusal string) {
 		t.Helper()
-		// A sandbox may hide init, which --remove needs in order to see all namespaces.
-		_, err := h.Exec(t.Context(), "unshare", "--mount-proc", "--pid", "--fork", "--kill-child", filepath.Join(e2etest.Ours, "underlayd"), "--remove", "--config", h.ConfFile)
+		// A sandbox may hide init, which remove needs in order to see all namespaces.
+		_, err := h.Exec(t.Context(), "unshare", "--mount-proc", "--pid", "--fork", "--kill-child", filepath.Join(e2etest.Ours, "underlayd"), "remove", "--config", h.ConfFile)
 		if refusal == "" {
-			e2etest.WantOK(t, "--remove", err)
+			e2etest.WantOK(t, "remove", err)
 		} else if err == nil || !strings.Contains(err.Error(), refusal) {
-			t.Errorf("--remove: %v, want %q", err, refusal)
+			t.Errorf("remove: %v, want %q", err, refusal)
 		}
 	}
 	remove("stop it first: systemctl disable --now underlayd")

@@ -168,7 +168,7 @@ func TestBGPAgent(t *testing.T) {
 	if err := os.WriteFile(drained, nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	e2etest.Exec(t, h4.Namespace, "unshare", "--mount-proc", "--pid", "--fork", "--kill-child", filepath.Join(e2etest.Ours, "underlayd"), "--remove", "--config", h4.ConfFile)
+	e2etest.Exec(t, h4.Namespace, "unshare", "--mount-proc", "--pid", "--fork", "--kill-child", filepath.Join(e2etest.Ours, "underlayd"), "remove", "--config", h4.ConfFile)
 	e2etest.Eventually(t, "the router has no route to h4", func() bool {
 		return e2etest.Exec(t, r.routers[1].Namespace, "ip", "route", "show", "via", "198.51.100.4") == ""
 	})

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/underlay-cni/underlay/e2e/lab"
+	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/client"
 )
 
@@ -45,13 +46,13 @@ func AddUplink(t *testing.T, h *lab.Host, network string, vni, mtu int) {
 		"dstport", "8472", "dev", lab.Parent, "nolearning")
 	Exec(t, h.Namespace, "ip", "link", "set", name, "up", "alias", "underlay")
 	Exec(t, h.Namespace, "ip", "link", "property", "add", "dev", name, "altname", "vxlan-"+network)
-	WriteNetworks(t, h, map[string]client.NetworkState{network: {VNI: vni, Port: 8472, Ready: true}})
+	WriteNetworks(t, h, map[string]ipam.NetworkState{network: {VNI: vni, Port: 8472, Ready: true}})
 }
 
 // WriteNetworks writes the state of networks for the plugins on a host, as the agent does.
-func WriteNetworks(t *testing.T, h *lab.Host, networks map[string]client.NetworkState) {
+func WriteNetworks(t *testing.T, h *lab.Host, networks map[string]ipam.NetworkState) {
 	t.Helper()
-	if err := client.New(h.RunDir, h.DataDir).SetNetworks(networks); err != nil {
+	if err := client.New(h.RunDir, h.DataDir).SetNetworks(t.Context(), networks); err != nil {
 		t.Fatal(err)
 	}
 }

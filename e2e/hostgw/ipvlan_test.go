@@ -5,7 +5,7 @@ import (
 
 	"github.com/underlay-cni/underlay/e2e/e2etest"
 	"github.com/underlay-cni/underlay/e2e/lab"
-	"github.com/underlay-cni/underlay/ipam/client"
+	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/pkg/testutil"
 )
 
@@ -21,7 +21,7 @@ func TestHostgwBehindIpvlan(t *testing.T) {
 			e2etest.Merged(e2etest.Keys{"type": "hostgw", "master": lab.Parent, "network": "w"}, more))
 	}
 	for _, h := range []*lab.Host{b.H1, b.H2} {
-		e2etest.WriteNetworks(t, h, map[string]client.NetworkState{"w": {Ready: true, MasqueradeReady: true}})
+		e2etest.WriteNetworks(t, h, map[string]ipam.NetworkState{"w": {Ready: true, MasqueradeReady: true}})
 	}
 	for _, tt := range []struct {
 		first, more e2etest.Keys

@@ -10,7 +10,7 @@ import (
 
 	"github.com/underlay-cni/underlay/e2e/e2etest"
 	"github.com/underlay-cni/underlay/e2e/lab"
-	"github.com/underlay-cni/underlay/ipam/client"
+	"github.com/underlay-cni/underlay/ipam"
 )
 
 // podHost returns a host and the links that it has before any container.
@@ -262,7 +262,7 @@ func TestHostgwChained(t *testing.T) {
 	}
 	e2etest.WantError(t, run("ADD", nil), e2etest.CodeTryAgain, `"w"`, "no agent")
 	recorded(0)
-	e2etest.WriteNetworks(t, h, map[string]client.NetworkState{"w": {Ready: true, Reason: "no nftables"}})
+	e2etest.WriteNetworks(t, h, map[string]ipam.NetworkState{"w": {Ready: true, Reason: "no nftables"}})
 	e2etest.WantError(t, run("ADD", e2etest.Keys{"ipMasq": true}), e2etest.CodeTryAgain, `"w"`, "no nftables")
 	recorded(0)
 	for _, end := range []string{"DEL", "GC"} {
@@ -271,12 +271,12 @@ func TestHostgwChained(t *testing.T) {
 		}
 		recorded(1)
 		e2etest.WantOK(t, "CHECK", run("CHECK", nil))
-		e2etest.WriteNetworks(t, h, map[string]client.NetworkState{"other": {Ready: true}})
+		e2etest.WriteNetworks(t, h, map[string]ipam.NetworkState{"other": {Ready: true}})
 		e2etest.WantError(t, run("ADD", nil), e2etest.CodeTryAgain, `"w"`, "does not serve it")
 		recorded(1)
 		e2etest.WantOK(t, end, run(end, nil))
 		e2etest.WantError(t, run("CHECK", nil), e2etest.CodeCheck, "no record")
 		e2etest.WantNothing(t, h, before, n)
-		e2etest.WriteNetworks(t, h, map[string]client.NetworkState{"w": {Ready: true}})
+		e2etest.WriteNetworks(t, h, map[string]ipam.NetworkState{"w": {Ready: true}})
 	}
 }

@@ -20,16 +20,16 @@ var layers = []struct {
 	{"plugins/vxlan", []string{"pkg/cni", "pkg/attachment", "pkg/rtnl", "pkg/link", "pkg/vxlan", "ipam", "ipam/client"},
 		"it also creates the devices of a segment, which needs no agent"},
 	{"plugins/underlay", []string{"ipam", "ipam/client", "ipam/ledger", "pkg/cni"}, "the IPAM plugin"},
-	{"plugins/networks", []string{"pkg/agent/api", "pkg/cni", "ipam", "pkg/netns", "pkg/rtnl"},
+	{"plugins/networks", []string{"ipam/client", "pkg/cni", "ipam", "pkg/netns", "pkg/rtnl"},
 		"it asks the agent for the networks of a pod, executes their plugins, and sets the default route; it runs once per pod, on Kubernetes alone"},
 
 	{"pkg/cmd/underlayctl", []string{"pkg/underlayctl"}, "a main"},
-	{"pkg/cmd/underlayd", []string{"pkg/agent", "pkg/agent/api", "ipam", "ipam/block", "ipam/client", "ipam/datastore", "ipam/datastore/etcd", "ipam/datastore/kubernetes", "ipam/ledger",
-		"pkg/attachment", "pkg/guard", "pkg/link", "pkg/netns", "pkg/nftables", "pkg/rtnl", "pkg/vxlan"}, "it starts the tasks of the agent"},
+	{"pkg/cmd/underlayd", []string{"pkg/agent", "ipam/datastore"}, "a main"},
 	{"pkg/agent", []string{"pkg/agent/api", "ipam", "ipam/block", "ipam/client", "ipam/datastore", "ipam/datastore/etcd", "ipam/datastore/kubernetes", "ipam/ledger", "pkg/acd",
 		"pkg/attachment", "pkg/guard", "pkg/link", "pkg/netns", "pkg/nftables", "pkg/reconciler", "pkg/routetable", "pkg/rtnl", "pkg/vxlan"},
 		"the agent claims blocks and keeps the host's network as the datastore says"},
-	{"pkg/agent/api", []string{"ipam", "ipam/datastore"}, "a client for other programs, which links nothing of the agent"},
+	{"pkg/agent/state/statetest", []string{"pkg/agent", "ipam", "ipam/datastore", "ipam/ledger", "pkg/testutil"}, "for the tests of tasks"},
+	{"pkg/agent/api", []string{"ipam/datastore"}, "a client for other programs, which links nothing of the agent"},
 	{"pkg/underlayctl", []string{"ipam", "ipam/block", "ipam/client", "ipam/datastore", "ipam/ledger", "pkg/agent", "pkg/agent/api", "pkg/guard", "pkg/link", "pkg/netns", "pkg/rtnl", "pkg/vxlan"},
 		"it reads the ledger, the datastore that underlayd.json names, and the kernel; it releases the blocks of a removed node as the agent does"},
 	{"pkg/attachment", []string{"ipam", "ipam/client", "ipam/ledger", "pkg/acd", "pkg/cni", "pkg/guard", "pkg/link", "pkg/netns", "pkg/rtnl"},
@@ -146,14 +146,15 @@ func TestLibraries(t *testing.T) {
 		{"go.etcd.io/etcd", []string{"ipam/datastore/etcd"}, "12 MB, and 16 ms at each start"},
 		{"github.com/containerd", []string{"pkg/agent/containerd"}, "garbage collection and network policies ask which containers exist"},
 		{"google.golang.org/grpc", []string{"pkg/agent/containerd", "ipam/datastore/etcd"}, "the protocol of containerd and etcd"},
-		{"github.com/prometheus", []string{"pkg/agent", "pkg/cmd/underlayd"}, "a process of 10 ms is not scraped"},
+		{"github.com/prometheus", []string{"pkg/agent"}, "a process of 10 ms is not scraped"},
 		{"net/http", []string{"pkg/agent", "ipam/datastore/kubernetes"}, "plugins speak to the agent without it"},
 		{"github.com/containernetworking/cni/libcni", []string{"plugins/networks"}, "it links net/http and OpenTelemetry, for which only a plugin that runs once per pod has time"},
 		{"github.com/google/go-containerregistry", []string{"conf/kubernetes/image"}, "a build tool writes the container image"},
-		{"k8s.io", []string{"ipam/datastore/kubernetes", "pkg/agent/enforcer", "pkg/agent/pods", "pkg/agent/policy"}, "a backend of the datastore, the annotations of pods, and network policies"},
+		{"k8s.io", []string{"ipam/datastore/kubernetes", "pkg/agent/bgpconfig", "pkg/agent/cniconf", "pkg/agent/enforcer", "pkg/agent/kube",
+			"pkg/agent/netstatus", "pkg/agent/node", "pkg/agent/podnetworks", "pkg/agent/pods", "pkg/agent/policy"}, "a backend of the datastore, the annotations of pods, and network policies"},
 		{"github.com/cilium/ebpf", []string{"pkg/agent/enforcer", "pkg/guard", "pkg/link"}, "the packages that have eBPF programs"},
 		{"github.com/osrg/gobgp", []string{"pkg/agent/bgp"}, "only agents with the key bgp need it; underlayctl and the configuration do not link it"},
-		{"github.com/spf13/cobra", []string{"pkg/underlayctl"}, "10 ms at each start"},
+		{"github.com/spf13/cobra", []string{"pkg/underlayctl", "pkg/cmd"}, "10 ms at each start"},
 	}
 	for _, l := range libraries {
 		users := 0
@@ -193,7 +194,7 @@ func TestPluginDependencies(t *testing.T) {
 		{"text/template", "it keeps the linker from dropping unused methods"},
 		{"html/template", "as text/template"},
 	}
-	// networks runs once per pod, on Kubernetes alone. It executes other plugins with libcni, and asks the agent over HTTP.
+	// networks runs once per pod, on Kubernetes alone. It executes other plugins with libcni.
 	allowed := map[string][]string{"plugins/networks": {"net/http", "crypto/tls", "go.opentelemetry.io"}}
 	programs := 0
 	for _, p := range allPackages(t) {

@@ -238,7 +238,7 @@ func sampleHost(t *testing.T, conf string) *lab.Host {
 	}
 	h := c.Nodes[0].Host
 	e2etest.Eventually(t, "the cluster has chosen a VNI", func() bool {
-		networks, err := client.New(h.RunDir, h.DataDir).Networks()
+		networks, err := client.New(h.RunDir, h.DataDir).Networks(t.Context())
 		return err == nil && networks["red"].VNI != 0
 	})
 	return h

@@ -25,6 +25,7 @@ import (
 	"github.com/underlay-cni/underlay/ipam/datastore/etcd"
 	"github.com/underlay-cni/underlay/ipam/ledger"
 	"github.com/underlay-cni/underlay/pkg/agent/blocks"
+	"github.com/underlay-cni/underlay/pkg/agent/state"
 )
 
 // again is the delay before an ADD is repeated after an error with the code "try again".
@@ -43,6 +44,7 @@ type Crowd struct {
 type node struct {
 	*blocks.Task
 	backend datastore.Backend
+	store   *state.Store
 }
 
 // New creates agents with empty ledgers below dir, which should be on a tmpfs. They do
@@ -66,11 +68,13 @@ func New(endpoint, dir, pool string, agents int) (_ *Crowd, err error) {
 		l := ledger.New(ledger.Options{RunDir: filepath.Join(home, "run"), AuditLog: filepath.Join(home, "audit.jsonl"),
 			Discover: func() ([]ipam.DiscoveredAttachment, error) { return nil, nil }})
 		cache, log := datastore.NewCache(b), slog.New(slog.DiscardHandler)
-		n.Task, err = blocks.New(blocks.Config{Backend: b, Cache: cache, Ledger: l, Node: datastore.NodeID(name), Hostname: name, StateFile: filepath.Join(home, "node.json"),
+		n.store = state.New(state.Config{Ledger: l, Log: log, Cache: cache, Node: datastore.NodeID(name)})
+		n.Task, err = blocks.New(blocks.Config{Backend: b, State: n.store, Ledger: l, Node: datastore.NodeID(name), Hostname: name, StateFile: filepath.Join(home, "node.json"),
 			Log: log, Leader: blocks.NewLeader(b, cache, log, nil)})
 		if err != nil {
 			return nil, err
 		}
+		n.store.Add(n.Task)
 	}
 	return c, nil
 }
@@ -83,7 +87,7 @@ func (c *Crowd) Start(ctx context.Context) (took []time.Duration, err error) {
 	c.group, running = errgroup.WithContext(running)
 	start := time.Now()
 	for _, n := range c.nodes {
-		c.group.Go(func() error { return n.Run(running) })
+		c.group.Go(func() error { return n.store.Run(running) })
 	}
 	var mu sync.Mutex
 	holder := map[netip.Addr]string{}

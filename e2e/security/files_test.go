@@ -78,7 +78,7 @@ func TestFiles(t *testing.T) {
 func TestSocketAccess(t *testing.T) {
 	t.Parallel()
 	h := e2etest.NewCluster(t, 1).Nodes[0]
-	for _, socket := range []string{client.ClaimSocket, client.NotifySocket, api.SocketName} {
+	for _, socket := range []string{client.Socket, api.SocketName} {
 		path := filepath.Join(h.RunDir, socket)
 		// The user cannot enter the parent directories, so the test passes it a
 		// descriptor of the socket.
@@ -149,7 +149,7 @@ func TestListens(t *testing.T) {
 	t.Parallel()
 	c := e2etest.NewHostgwCluster(t, 2)
 	for _, m := range c.Nodes {
-		want := []string{"unix " + filepath.Join(m.RunDir, "api.sock"), "unix " + filepath.Join(m.RunDir, "claim.sock")}
+		want := []string{"unix " + filepath.Join(m.RunDir, "api.sock"), "unix " + filepath.Join(m.RunDir, "plugins.sock")}
 		if m.Name == "h1" {
 			want = slices.Insert(want, 0, "tcp 010200C0:094B") // 192.0.2.1:2379
 		}

@@ -10,7 +10,7 @@ import (
 
 	"github.com/underlay-cni/underlay/e2e/e2etest"
 	"github.com/underlay-cni/underlay/e2e/lab"
-	"github.com/underlay-cni/underlay/ipam/client"
+	"github.com/underlay-cni/underlay/ipam"
 )
 
 // onOverlay returns a chain of hostgw, without an agent, and vxlan.
@@ -172,7 +172,7 @@ func TestOverlayLife(t *testing.T) {
 	a := e2etest.Attach(t, h, "c1", conf)
 	e2etest.WantOK(t, "GC", a.CNI.GC(t.Context(), a.Conf, types.GCAttachment{ContainerID: a.ID, IfName: "eth0"}))
 	e2etest.Exec(t, h.Namespace, "ip", "link", "delete", "vx1")
-	e2etest.WriteNetworks(t, h, map[string]client.NetworkState{"pods": {VNI: 1, Port: 8472}})
+	e2etest.WriteNetworks(t, h, map[string]ipam.NetworkState{"pods": {VNI: 1, Port: 8472}})
 	e2etest.WantOK(t, "CHECK", a.CNI.Check(t.Context(), a.Conf, a.Runtime))
 	a.Del()
 	e2etest.WantNothingHeld(t, h)

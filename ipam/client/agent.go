@@ -18,10 +18,9 @@ import (
 )
 
 const (
-	// ClaimSocket and NotifySocket are the sockets of the agent in the run directory: a stream of one request and one response,
-	// a line of JSON each, and datagrams without content.
-	ClaimSocket  = "claim.sock"
-	NotifySocket = "notify.sock"
+	// Socket is the agent's socket for plugins, in the run directory. Each connection has one Request and one Response, a line
+	// of JSON each. A connection without a request says that the ledger has changed.
+	Socket = "plugins.sock"
 
 	// claimTimeout is how long an ADD waits for an unavailable agent or datastore.
 	claimTimeout = 20 * time.Second
@@ -33,11 +32,34 @@ const (
 	earlierTimeout  = 35 * time.Second
 	earlierInterval = 200 * time.Millisecond
 	collectInterval = 5 * time.Second
+	// readyTimeout is how long an ADD waits until the agent has connected the node to a network, or has written policies.
+	readyTimeout = 5 * time.Second
 	// retryInterval is the pause after another ADD has taken the address that the agent has claimed.
 	retryInterval = 20 * time.Millisecond
 	// dialInterval is the pause between two attempts to connect to the agent.
 	dialInterval = 100 * time.Millisecond
 )
+
+// Request to the agent. Exactly one field is set.
+type Request struct {
+	Claim *Claim `json:"claim,omitempty"`
+	// ChoosePool asks for Response.Choice, and PodNetworks for Response.Networks.
+	ChoosePool  *Pod `json:"choosePool,omitempty"`
+	PodNetworks *Pod `json:"podNetworks,omitempty"`
+	// WaitNetwork is answered when the ledger says that the network is ready.
+	WaitNetwork *NetworkWait `json:"waitNetwork,omitempty"`
+	// WaitPolicies is the index of a guarded container's host end. It is answered when the container has its network policies.
+	WaitPolicies int `json:"waitPolicies,omitempty"`
+}
+
+// Pod is the Kubernetes pod that a request is about.
+type Pod struct {
+	// Name is namespace/name. UID distinguishes the pod from an earlier one of this name; "" takes any.
+	Name string `json:"name"`
+	UID  string `json:"uid,omitempty"`
+	// Pool is that of the network; only for ChoosePool.
+	Pool string `json:"pool,omitempty"`
+}
 
 // Claim asks the agent to claim a block with a free address for each range set of a cluster pool.
 type Claim struct {
@@ -49,9 +71,6 @@ type Claim struct {
 	Owner string `json:"owner,omitempty"`
 	// Fallback is that of ipam.AskAgentError.
 	Fallback bool `json:"fallback,omitempty"`
-	// Choose: the agent only returns the Choice of Owner, a Kubernetes pod, and claims nothing. PodUID may be "".
-	Choose bool   `json:"choose,omitempty"`
-	PodUID string `json:"podUID,omitempty"`
 }
 
 // Choice is the cluster pool from which a Kubernetes pod gets its address in a network: that of the network, unless an annotation names
@@ -62,11 +81,11 @@ type Choice struct {
 	Network string `json:"network,omitempty"`
 }
 
-// ClaimResult is the agent's response. Error is empty on success.
-type ClaimResult struct {
-	// Choice is the response to Claim.Choose.
-	Choice
-	Error string `json:"error,omitempty"`
+// Response of the agent. Error is empty on success.
+type Response struct {
+	Choice   Choice       `json:"choice,omitzero"`
+	Networks []PodNetwork `json:"networks,omitempty"`
+	Error    string       `json:"error,omitempty"`
 	// Code is the CNI error code.
 	Code uint `json:"code,omitempty"`
 }
@@ -86,7 +105,7 @@ func (e *AgentError) CNICode() uint { return e.Code }
 func (c *Client) ChoosePool(ctx context.Context, pod, uid, own string) (Choice, error) {
 	ctx, cancel := context.WithTimeout(ctx, claimTimeout)
 	defer cancel()
-	r, err := c.request(ctx, Claim{Pool: own, Owner: pod, Choose: true, PodUID: uid})
+	r, err := c.request(ctx, Request{ChoosePool: &Pod{Name: pod, UID: uid, Pool: own}})
 	var coded interface{ CNICode() uint }
 	if err != nil && !errors.As(err, &coded) {
 		err = &AgentError{err.Error(), ipam.CodeTryAgainLater}
@@ -94,13 +113,23 @@ func (c *Client) ChoosePool(ctx context.Context, pod, uid, own string) (Choice, 
 	return r.Choice, err
 }
 
+// WaitPolicies waits until the agent has written the network policies of the guarded container with a host end, for at most five seconds.
+func (c *Client) WaitPolicies(ctx context.Context, hostEnd int) error {
+	ctx, cancel := context.WithTimeout(ctx, readyTimeout)
+	defer cancel()
+	if _, err := c.request(ctx, Request{WaitPolicies: hostEnd}); err != nil {
+		return fmt.Errorf("the agent has not written the network policies of the container within %s; it is cut off from the network until then: %w", readyTimeout, err)
+	}
+	return nil
+}
+
 func (c *Client) claim(ctx context.Context, q Claim) error {
-	_, err := c.request(ctx, q)
+	_, err := c.request(ctx, Request{Claim: &q})
 	return err
 }
 
 // request sends a request to the agent. It waits for an agent until ctx ends, and retries if the agent restarts.
-func (c *Client) request(ctx context.Context, q Claim) (r ClaimResult, err error) {
+func (c *Client) request(ctx context.Context, q Request) (r Response, err error) {
 	for {
 		r, err = c.requestOnce(ctx, q)
 		restarted := errors.Is(err, io.EOF) || errors.Is(err, unix.ECONNRESET) || errors.Is(err, unix.EPIPE)
@@ -115,7 +144,7 @@ func (c *Client) request(ctx context.Context, q Claim) (r ClaimResult, err error
 	}
 }
 
-func (c *Client) requestOnce(ctx context.Context, q Claim) (r ClaimResult, err error) {
+func (c *Client) requestOnce(ctx context.Context, q Request) (r Response, err error) {
 	s, err := c.dial(ctx)
 	if err != nil {
 		return r, err
@@ -137,7 +166,7 @@ func (c *Client) requestOnce(ctx context.Context, q Claim) (r ClaimResult, err e
 func (c *Client) dial(ctx context.Context) (net.Conn, error) {
 	end, _ := ctx.Deadline()
 	for {
-		s, err := net.Dial("unix", filepath.Join(c.runDir, ClaimSocket))
+		s, err := net.Dial("unix", filepath.Join(c.runDir, Socket))
 		if err == nil {
 			_ = s.SetDeadline(end) // fails only after Close
 			return s, nil
@@ -161,15 +190,10 @@ func noAgentError(err error) error {
 	return fmt.Errorf("no agent answers on this node: %w; %s", err, agentHint)
 }
 
-// Notify notifies the agent, if one runs, that the ledger has changed.
+// Notify notifies the agent, if one runs, that the ledger has changed. It does not wait: if the backlog of the socket is full, the
+// agent has notifications already.
 func (c *Client) Notify() {
-	s, err := net.Dial("unixgram", filepath.Join(c.runDir, NotifySocket))
-	if err != nil {
-		return
-	}
-	defer s.Close()
-	// One attempt, without waiting: a full queue already has notifications for the agent.
-	if raw, err := s.(*net.UnixConn).SyscallConn(); err == nil {
-		_ = raw.Control(func(fd uintptr) { _, _ = unix.Write(int(fd), nil) })
+	if s, err := net.Dial("unix", filepath.Join(c.runDir, Socket)); err == nil {
+		s.Close()
 	}
 }

@@ -1,9 +1,9 @@
 // Package client allocates and releases addresses for the main plugins and the IPAM plugin. The addresses are in the ledger of the
 // node. For a cluster pool, the agent of the node claims blocks.
 //
-// The agent answers one request, a Claim, on a unix socket. It adds the claimed block to the ledger, from which the plugin then
-// allocates. After each change of the ledger, the plugin sends the agent an empty datagram, so that it syncs immediately. If the datagram
-// is lost, the agent syncs a few seconds later.
+// Plugins reach the agent through the ledger and one unix socket; see Request. The agent adds a claimed block to the ledger, from which
+// the plugin then allocates. After each change of the ledger, the plugin notifies the agent, so that it syncs immediately. If the
+// notification is lost, the agent syncs a few seconds later.
 package client
 
 import (

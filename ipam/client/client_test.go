@@ -10,12 +10,12 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/google/go-cmp/cmp"
-	"golang.org/x/sys/unix"
 
 	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/ledger"
@@ -74,33 +74,29 @@ func request(id string) ipam.AllocateRequest {
 
 // agent responds to the claims of c with answer until the test ends, and counts the
 // notifications.
-func agent(t *testing.T, c *Client, answer func(Claim) ClaimResult) (notified func() int) {
+func agent(t *testing.T, c *Client, answer func(Claim) Response) (notified func() int) {
 	t.Helper()
-	claims, err := net.Listen("unix", filepath.Join(c.runDir, ClaimSocket))
+	l, err := net.Listen("unix", filepath.Join(c.runDir, Socket))
 	must(t, err)
-	notifications, err := unix.Socket(unix.AF_UNIX, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, 0)
-	must(t, err)
-	must(t, unix.Bind(notifications, &unix.SockaddrUnix{Name: filepath.Join(c.runDir, NotifySocket)}))
-	t.Cleanup(func() { claims.Close(); unix.Close(notifications) })
+	t.Cleanup(func() { l.Close() })
+	var notifications atomic.Int32
 	go func() {
-		for {
-			s, err := claims.Accept()
-			if err != nil {
-				return
-			}
-			var q Claim
-			if json.NewDecoder(s).Decode(&q) == nil {
-				_ = json.NewEncoder(s).Encode(answer(q))
+		for s, err := l.Accept(); err == nil; s, err = l.Accept() {
+			var q Request
+			switch err := json.NewDecoder(s).Decode(&q); {
+			case err != nil:
+				notifications.Add(1)
+			case q.Claim != nil:
+				_ = json.NewEncoder(s).Encode(answer(*q.Claim))
+			default:
+				_ = json.NewEncoder(s).Encode(Response{})
 			}
 			s.Close()
 		}
 	}()
-	return func() (n int) {
-		for ; ; n++ {
-			if _, _, err := unix.Recvfrom(notifications, make([]byte, 1), unix.MSG_DONTWAIT); err != nil {
-				return n
-			}
-		}
+	return func() int {
+		must(t, c.WaitPolicies(t.Context(), 1)) // it is answered after all earlier connections
+		return int(notifications.Swap(0))
 	}
 }
 
@@ -111,20 +107,20 @@ func TestClaim(t *testing.T) {
 	c := newClient(t)
 	var asked []Claim
 	next := netip.MustParseAddr("10.9.0.4")
-	notified := agent(t, c, func(q Claim) ClaimResult {
+	notified := agent(t, c, func(q Claim) Response {
 		asked = append(asked, q)
 		a := next
 		if len(q.Addresses) > 0 {
 			a = q.Addresses[0]
 		}
 		if a == netip.MustParseAddr("10.9.0.6") {
-			return ClaimResult{Error: "pool red is full", Code: 11}
+			return Response{Error: "pool red is full", Code: 11}
 		}
 		next = next.Next()
 		if err := c.AddBlock(t.Context(), "red-uid", netip.PrefixFrom(a, 32), 1, q.Owner); err != nil {
-			return ClaimResult{Error: err.Error()}
+			return Response{Error: err.Error()}
 		}
-		return ClaimResult{}
+		return Response{}
 	})
 	add := func(id, want string, change func(*ipam.AllocateRequest)) {
 		t.Helper()
@@ -162,7 +158,7 @@ func TestClaimedByOthers(t *testing.T) {
 	t.Parallel()
 	c := newClient(t)
 	claims := 0
-	agent(t, c, func(Claim) ClaimResult {
+	agent(t, c, func(Claim) Response {
 		claims++
 		err := c.AddBlock(t.Context(), "red-uid", netip.MustParsePrefix(fmt.Sprintf("10.9.0.%d/32", claims)), 1, "")
 		if claims < 3 {
@@ -170,9 +166,9 @@ func TestClaimedByOthers(t *testing.T) {
 			err = errors.Join(err, addErr)
 		}
 		if err != nil {
-			return ClaimResult{Error: err.Error()}
+			return Response{Error: err.Error()}
 		}
-		return ClaimResult{}
+		return Response{}
 	})
 	a, err := c.Allocate(t.Context(), request("a"))
 	if err != nil || a.Addresses[0].Prefix.String() != "10.9.0.3/28" {
@@ -185,14 +181,14 @@ func TestHostAddress(t *testing.T) {
 	t.Parallel()
 	c := newClient(t)
 	addBlock(t, c, "10.9.0.1/32", "a") // as the agent claims it for this container
-	agent(t, c, func(Claim) ClaimResult {
+	agent(t, c, func(Claim) Response {
 		if p, err := c.PoolOnNode(t.Context(), "red-uid"); err != nil || p.Usage.Unused[0] > 0 {
-			return ClaimResult{Error: fmt.Sprintf("the ledger has %v free addresses, %v", p.Usage.Unused, err)}
+			return Response{Error: fmt.Sprintf("the ledger has %v free addresses, %v", p.Usage.Unused, err)}
 		}
 		if err := c.AddBlock(t.Context(), "red-uid", netip.MustParsePrefix("10.9.0.2/32"), 1, ""); err != nil {
-			return ClaimResult{Error: err.Error()}
+			return Response{Error: err.Error()}
 		}
-		return ClaimResult{}
+		return Response{}
 	})
 	req := request("a")
 	req.Exclude = []netip.Addr{netip.MustParseAddr("10.9.0.1"), netip.MustParseAddr("192.0.2.1")}
@@ -228,7 +224,7 @@ func TestAgentAway(t *testing.T) {
 func TestAgentHangs(t *testing.T) {
 	t.Parallel()
 	c := newClient(t)
-	l, err := net.Listen("unix", filepath.Join(c.runDir, ClaimSocket))
+	l, err := net.Listen("unix", filepath.Join(c.runDir, Socket))
 	must(t, err)
 	defer l.Close()
 	short, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
@@ -242,7 +238,7 @@ func TestAgentHangs(t *testing.T) {
 func TestAgentEnds(t *testing.T) {
 	t.Parallel()
 	c := newClient(t)
-	l, err := net.Listen("unix", filepath.Join(c.runDir, ClaimSocket))
+	l, err := net.Listen("unix", filepath.Join(c.runDir, Socket))
 	must(t, err)
 	added := make(chan error)
 	go func() {
@@ -252,9 +248,9 @@ func TestAgentEnds(t *testing.T) {
 	s, err := l.Accept()
 	must(t, err)
 	must(t, errors.Join(s.Close(), l.Close()))
-	agent(t, c, func(Claim) ClaimResult {
+	agent(t, c, func(Claim) Response {
 		must(t, c.AddBlock(t.Context(), "red-uid", netip.MustParsePrefix("10.9.0.4/32"), 1, ""))
-		return ClaimResult{}
+		return Response{}
 	})
 	must(t, <-added)
 }
@@ -471,4 +467,33 @@ func TestResult(t *testing.T) {
 	if _, err := DNS(cfg); err == nil || !strings.HasPrefix(err.Error(), "ipam.resolvConf: ") {
 		t.Errorf("a file that is missing: %v", err)
 	}
+}
+
+// TestWaitNetwork: an ADD asks the agent only while the ledger does not say that the network is ready.
+func TestWaitNetwork(t *testing.T) {
+	t.Parallel()
+	c := newClient(t)
+	must(t, c.SetNetworks(t.Context(), map[string]ipam.NetworkState{"pods": {Ready: true, VNI: 7, Reason: "no rules yet"}}))
+	if n, err := c.WaitNetwork(t.Context(), "pods", false); err != nil || n.VNI != 7 {
+		t.Errorf("without an agent: %+v, %v", n, err)
+	}
+	l, err := net.Listen("unix", filepath.Join(c.runDir, Socket))
+	must(t, err)
+	defer l.Close()
+	waited := make(chan error)
+	go func() {
+		_, err := c.WaitNetwork(t.Context(), "pods", true)
+		waited <- err
+	}()
+	s, err := l.Accept()
+	must(t, err)
+	defer s.Close()
+	var q Request
+	must(t, json.NewDecoder(s).Decode(&q))
+	if q.WaitNetwork == nil || *q.WaitNetwork != (NetworkWait{"pods", true}) {
+		t.Errorf("asked for %+v", q)
+	}
+	must(t, c.SetNetworks(t.Context(), map[string]ipam.NetworkState{"pods": {Ready: true, MasqueradeReady: true}}))
+	must(t, json.NewEncoder(s).Encode(Response{}))
+	must(t, <-waited)
 }

@@ -2,88 +2,43 @@ package client
 
 import (
 	"context"
-	"encoding/json"
-	"errors"
 	"fmt"
-	"io/fs"
-	"os"
-	"path/filepath"
 	"time"
 
 	"github.com/underlay-cni/underlay/ipam"
-	"github.com/underlay-cni/underlay/pkg/fileutil"
 )
 
-const (
-	// networksFile is in the run directory. The agent writes it and plugins read it.
-	networksFile = "networks.json"
-	// networkTimeout is how long an ADD waits for the agent to connect the node to a network.
-	networkTimeout  = 5 * time.Second
-	networkInterval = 20 * time.Millisecond
-)
-
-// NetworkState is what the agent has done for a network on this node.
-type NetworkState struct {
-	Tenant string `json:"tenant,omitempty"`
-	// VNI and UDP port of a network over VXLAN; 0 for other networks, or if they are not known yet.
-	VNI  int `json:"vni,omitempty"`
-	Port int `json:"port,omitempty"`
-	// Ready: the node reaches the other nodes of the network, and they reach its containers.
-	Ready bool `json:"ready"`
-	// MasqueradeReady: packets that leave the network get an address of this host as their source (SNAT).
-	MasqueradeReady bool `json:"masqueradeReady"`
-	// AnnouncedPool is the UID of the pool whose blocks the agent announces to routers; "" if it announces none.
-	AnnouncedPool string `json:"announcedPool,omitempty"`
-	// Reason why Ready or MasqueradeReady is false.
-	Reason string `json:"reason,omitempty"`
+// NetworkWait is the network that an ADD waits for.
+type NetworkWait struct {
+	Name string `json:"name"`
+	// Masquerade: it also waits until the packets of the network are masqueraded.
+	Masquerade bool `json:"masquerade,omitempty"`
 }
 
-// SetNetworks replaces the states of all networks, by their names.
-func (c *Client) SetNetworks(networks map[string]NetworkState) error {
-	text, err := json.Marshal(networks)
-	if err != nil {
-		return err
-	}
-	path := filepath.Join(c.runDir, networksFile)
-	if err := os.MkdirAll(c.runDir, 0o755); err != nil {
-		return err
-	}
-	return fileutil.WriteFile(path, text, 0o600)
+// IsOver reports whether the network is ready, by the states of all networks.
+func (w NetworkWait) IsOver(networks map[string]ipam.NetworkState) bool {
+	n := networks[w.Name]
+	return n.Ready && (n.MasqueradeReady || !w.Masquerade)
 }
 
-// Networks returns the states of all networks, by their names; none if no agent has run on this node.
-func (c *Client) Networks() (networks map[string]NetworkState, err error) {
-	path := filepath.Join(c.runDir, networksFile)
-	text, err := os.ReadFile(path)
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil, nil
-	}
-	if err == nil {
-		err = json.Unmarshal(text, &networks)
-	}
-	if err != nil {
-		return nil, fmt.Errorf("read %q: %w", path, err)
-	}
-	return networks, nil
-}
-
-// WaitNetwork waits until a network is ready on this node and, with masquerade, its masquerading too.
-func (c *Client) WaitNetwork(ctx context.Context, name string, masquerade bool) (NetworkState, error) {
-	ctx, cancel := context.WithTimeout(ctx, networkTimeout)
+// WaitNetwork waits until a network is ready on this node and, with masquerade, its masquerading too, for at most five seconds. If the
+// ledger says so already, it needs no agent.
+func (c *Client) WaitNetwork(ctx context.Context, name string, masquerade bool) (ipam.NetworkState, error) {
+	waiting, cancel := context.WithTimeout(ctx, readyTimeout)
 	defer cancel()
-	for {
-		networks, err := c.Networks()
-		if err != nil {
-			return NetworkState{}, err
-		}
+	w := NetworkWait{name, masquerade}
+	for asked := false; ; asked = true {
+		networks, err := c.Networks(ctx)
 		n, known := networks[name]
-		if n.Ready && (n.MasqueradeReady || !masquerade) {
-			return n, nil
+		if err != nil || w.IsOver(networks) {
+			return n, err
 		}
-		select {
-		case <-time.After(networkInterval):
+		if waiting.Err() == nil {
+			if asked { // the agent has ended, or has not noticed yet that the ledger was replaced
+				time.Sleep(retryInterval)
+			}
+			_, _ = c.requestOnce(waiting, Request{WaitNetwork: &w}) // the ledger has the outcome
 			continue
-		case <-ctx.Done():
 		}
 		reason := n.Reason
 		switch {

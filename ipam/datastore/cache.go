@@ -145,6 +145,7 @@ func (c *Cache) Status() CacheStatus {
 
 // Subscribe returns a channel that receives a value after objects or the status of the cache have changed. Several changes
 // may be combined in one value. A change of a pool's status or of InUse of a block sends none, because all nodes would wake up for it.
+// Every change of the blocks that are selected by their node does.
 func (c *Cache) Subscribe() <-chan struct{} {
 	trigger := make(chan struct{}, 1)
 	c.mu.Lock()
@@ -283,7 +284,7 @@ func (c *collection[T]) apply(events []Event) (changed bool) {
 		}
 		before, after := c.encode(old), c.encode(current)
 		before.Revision, before.Status = after.Revision, after.Status
-		changed = changed || existed != exists || invalid != len(c.invalid) || !reflect.DeepEqual(before, after)
+		changed = changed || c.selector.Node != "" || existed != exists || invalid != len(c.invalid) || !reflect.DeepEqual(before, after)
 		c.sorted = nil
 	}
 	return changed

@@ -133,18 +133,29 @@ func TestCacheTrigger(t *testing.T) {
 		if got := c.Pools(); len(changes) > 0 || got[0].Status.Free != 7 {
 			t.Errorf("status of a pool: %d triggers, %+v", len(changes), got)
 		}
-		blocks := datastore.Selector{Node: "a"}
-		c.SelectBlocks("test", blocks)
 		block := claim(t, client, 1, "a")
+		blocks := datastore.Selector{Pool: block.Pool}
+		c.SelectBlocks("test", blocks)
 		synctest.Wait()
 		<-changes
 		block.InUse = true
-		if _, err := client.UpdateBlock(t.Context(), block); err != nil {
+		block, err = client.UpdateBlock(t.Context(), block)
+		if err != nil {
 			t.Fatal(err)
 		}
 		synctest.Wait()
 		if got, _ := c.Blocks(blocks); len(changes) > 0 || !got[0].InUse {
 			t.Errorf("use of a block: %d triggers, %+v", len(changes), got)
+		}
+		c.SelectBlocks("test", datastore.Selector{Node: "a"})
+		synctest.Wait()
+		<-changes
+		block.InUse = false
+		if _, err := client.UpdateBlock(t.Context(), block); err != nil {
+			t.Fatal(err)
+		}
+		if synctest.Wait(); len(changes) == 0 {
+			t.Error("a node misses the revision of its own block")
 		}
 	})
 }

@@ -141,46 +141,35 @@ func (l *Ledger) ID(ctx context.Context) (id string, err error) {
 func (t *tx) id() string { return string(t.Bucket(bucketMeta).Get(keyID)) }
 
 // PoolOnNode returns the blocks and the usage of a cluster pool on this node. A pool that the ledger does not know has none.
-func (l *Ledger) PoolOnNode(ctx context.Context, poolUID string) (block.PoolOnNode, error) {
-	all, err := l.PoolsOnNode(ctx, poolUID)
-	return all[poolUID], err
-}
-
-// PoolsOnNode is PoolOnNode for several pools in one transaction. It returns them by UID.
-func (l *Ledger) PoolsOnNode(ctx context.Context, pools ...string) (map[string]block.PoolOnNode, error) {
-	out := make(map[string]block.PoolOnNode, len(pools))
-	err := l.view(ctx, func(t *tx) error {
-		for _, uid := range pools {
-			onNode := block.PoolOnNode{LedgerID: t.id()}
-			p, known, err := t.poolByUID(uid)
-			if err == nil && known {
-				onNode.Blocks, err = t.blocksOnNode(p)
-			}
-			if err == nil && known {
-				onNode.Usage, err = t.usage(p)
-			}
-			if err != nil {
-				return err
-			}
-			out[uid] = onNode
-		}
-		return nil
-	})
-	return out, err
-}
-
-// PoolsWithBlocks returns the UIDs of the cluster pools of which this node holds blocks, including deleted pools.
-func (l *Ledger) PoolsWithBlocks(ctx context.Context) (uids []string, err error) {
+func (l *Ledger) PoolOnNode(ctx context.Context, poolUID string) (onNode block.PoolOnNode, err error) {
 	err = l.view(ctx, func(t *tx) error {
-		uids = nil
-		return scanRecords(t, bucketBlock, nil, nil, func(b claimedBlock) (bool, error) {
-			if !slices.Contains(uids, b.PoolUID) {
-				uids = append(uids, b.PoolUID)
-			}
-			return true, nil
-		})
+		onNode = block.PoolOnNode{LedgerID: t.id()}
+		p, known, err := t.poolByUID(poolUID)
+		if err == nil && known {
+			onNode, err = t.poolOnNode(p)
+		}
+		return err
 	})
-	return uids, err
+	return onNode, err
+}
+
+func (t *tx) poolOnNode(p ipam.Pool) (onNode block.PoolOnNode, err error) {
+	onNode.LedgerID = t.id()
+	if onNode.Blocks, err = t.blocksOnNode(p); err == nil {
+		onNode.Usage, err = t.usage(p)
+	}
+	return onNode, err
+}
+
+// poolsOnNode returns all cluster pools by UID, including deleted ones of which this node holds blocks.
+func (t *tx) poolsOnNode() (map[string]block.PoolOnNode, error) {
+	out := make(map[string]block.PoolOnNode)
+	return out, scanRecords(t, bucketPool, nil, nil, func(p ipam.Pool) (_ bool, err error) {
+		if p.UID != "" {
+			out[p.UID], err = t.poolOnNode(p)
+		}
+		return true, err
+	})
 }
 
 // blocksOnNode returns the blocks of a cluster pool that this node has claimed, sorted by address. It also returns, with Claimed

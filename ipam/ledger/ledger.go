@@ -22,6 +22,7 @@ import (
 	"path/filepath"
 	"strconv"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"go.etcd.io/bbolt"
@@ -62,8 +63,9 @@ type Options struct {
 // Ledger is the ledger of a node. It has no open file between two calls, and may be used
 // concurrently.
 type Ledger struct {
-	o      Options
-	bootID func() (string, error)
+	o       Options
+	bootID  func() (string, error)
+	changed atomic.Pointer[func()] // see OnChange
 }
 
 // New returns the ledger in o.RunDir. The first call that needs the file creates it.
@@ -90,7 +92,7 @@ func New(o Options) *Ledger {
 	if o.BootID != "" {
 		boot = func() (string, error) { return o.BootID, nil }
 	}
-	return &Ledger{o, boot}
+	return &Ledger{o: o, bootID: boot}
 }
 
 // uptime returns how long init has run: a node that is a container starts later than its kernel. A time namespace shifts
@@ -152,6 +154,9 @@ func (l *Ledger) run(ctx context.Context, write bool, fn func(*tx) error) error 
 	if t.changed {
 		fault.Point("ledger.committed")
 		l.appendAudit(boot, t.audit)
+		if changed := l.changed.Load(); changed != nil {
+			(*changed)()
+		}
 	}
 	return nil
 }

@@ -40,11 +40,17 @@ func (l *Ledger) Attachments(ctx context.Context, network string) (out []ipam.At
 		prefix = join(network)
 	}
 	err = l.view(ctx, func(t *tx) error {
-		out = nil
-		return scanRecords(t, bucketAttachment, prefix, prefix, func(r ipam.AttachmentRecord) (bool, error) {
-			out = append(out, r)
-			return true, nil
-		})
+		out, err = t.attachments(prefix)
+		return err
+	})
+	return out, err
+}
+
+// attachments returns the records whose keys begin with prefix.
+func (t *tx) attachments(prefix []byte) (out []ipam.AttachmentRecord, err error) {
+	err = scanRecords(t, bucketAttachment, prefix, prefix, func(r ipam.AttachmentRecord) (bool, error) {
+		out = append(out, r)
+		return true, nil
 	})
 	return out, err
 }

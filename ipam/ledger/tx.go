@@ -21,7 +21,7 @@ import (
 // An address has one record for each tenant. Local pools and the cluster pools without a tenant belong to the tenant "". If
 // their ranges overlap, an address that one of them has allocated is not free in the others.
 var (
-	// meta: keyBoot -> the boot ID, keyID -> the random ID of this ledger, as text.
+	// meta: keyBoot -> the boot ID, keyID -> the random ID of this ledger, as text; keyNetworks -> ipam.NetworkState by name.
 	bucketMeta = []byte("meta")
 	// address: tenant, address -> ipam.AddressRecord, for each address that is allocated, in cooldown or quarantined. Expired records stay until
 	// the method expire deletes them, or an allocation replaces them.
@@ -50,12 +50,15 @@ var (
 	bucketOwner = []byte("owner")
 	// shared: the shared resources of attachments; see shared.go.
 	bucketShared = []byte("shared")
+	// pod: container -> ipam.PodRecord.
+	bucketPod = []byte("pod")
 
 	buckets = [][]byte{bucketMeta, bucketAddress, bucketAttachment, bucketPool, bucketPoolName, bucketBlock, bucketPoolUsage,
-		bucketCursor, bucketUsed, bucketFree, bucketUntil, bucketOwner, bucketShared}
+		bucketCursor, bucketUsed, bucketFree, bucketUntil, bucketOwner, bucketShared, bucketPod}
 
-	keyBoot = []byte("boot")
-	keyID   = []byte("id")
+	keyBoot     = []byte("boot")
+	keyID       = []byte("id")
+	keyNetworks = []byte("networks")
 )
 
 // tx is a bbolt transaction. All records that it writes have the same timestamp, tx.now. Its audit lines are written after the commit.

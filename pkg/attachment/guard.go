@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"time"
 
 	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/pkg/cni"
@@ -121,11 +120,10 @@ func (guarded) checkGuard(ctx context.Context, c *call, h *rtnl.Handle, end rtnl
 // waitForPolicy waits until the agent has written the policies of a container. If the agent does not run, the ADD succeeds, but the
 // container is cut off from the network until the agent runs again.
 func (a *attempt) waitForPolicy(ctx context.Context) {
-	const timeout = 5 * time.Second
 	if a.policyIndex == 0 {
 		return
 	}
-	if err := guard.WaitPolicy(ctx, a.client.RunDir(), a.policyIndex, timeout); err != nil {
+	if err := a.client.WaitPolicies(ctx, a.policyIndex); err != nil {
 		fmt.Fprintln(os.Stderr, "underlay:", err)
 	}
 }

@@ -3,6 +3,7 @@ package guard
 import (
 	"errors"
 	"fmt"
+	"iter"
 	"os"
 	"path/filepath"
 	"slices"
@@ -140,9 +141,9 @@ func (g *Guard) attachAll(h *rtnl.Handle, endpoints map[uint32]bpfEndpoint) erro
 	return errors.Join(errs...)
 }
 
-// InUse reports whether the host has guarded containers.
-func InUse(h *rtnl.Handle) (bool, error) {
-	used, err := usedMaps(h)
+// InUse reports whether one of the links of the host leads to a guarded container.
+func InUse(h *rtnl.Handle, links iter.Seq[rtnl.Link]) (bool, error) {
+	used, err := usedMapsOf(h, links)
 	used.Close()
 	return len(used) > 0, err
 }
@@ -206,7 +207,11 @@ func usedMaps(h *rtnl.Handle) (mapSet, error) {
 	if err != nil {
 		return nil, err
 	}
-	for _, l := range links {
+	return usedMapsOf(h, slices.Values(links))
+}
+
+func usedMapsOf(h *rtnl.Handle, links iter.Seq[rtnl.Link]) (mapSet, error) {
+	for l := range links {
 		if l.Kind != "veth" {
 			continue
 		}

@@ -3,6 +3,7 @@ package guard
 import (
 	"errors"
 	"fmt"
+	"iter"
 	"net/netip"
 	"slices"
 
@@ -240,21 +241,51 @@ func (g *Guard) SetParent(h *rtnl.Handle, index int, parent rtnl.Link) error {
 
 // Sync deletes the entries of endpoints whose links are gone, and follows their parents: a parent may have another MAC or other addresses,
 // have lost its programs, or have its carrier again. h is a handle on the host's namespace.
-func (g *Guard) Sync(h *rtnl.Handle) error { return g.sync(h, false) }
-
-// Follow is Sync, and also sets the host end of each container down whose parent has no carrier. The container's link then has none, as a
-// macvlan. It is for a caller that goes on watching the parents, and calls GiveCarriers when it ends.
-func (g *Guard) Follow(h *rtnl.Handle) error { return g.sync(h, true) }
-
-func (g *Guard) sync(h *rtnl.Handle, takeCarriers bool) error {
-	endpoints, err1 := entries[uint32, bpfEndpoint](g.maps.Endpoints)
-	list, err2 := h.Links()
-	if err := errors.Join(err1, err2); err != nil {
+func (g *Guard) Sync(h *rtnl.Handle) error {
+	links, err := h.Links()
+	if err != nil {
 		return err
 	}
-	links := make(map[uint32]rtnl.Link, len(list))
-	for _, l := range list {
-		links[uint32(l.Index)] = l
+	return g.sync(h, slices.Values(links), false)
+}
+
+// Follow is Sync, and also sets the host end of each container down whose parent has no carrier. The container's link then has none, as a
+// macvlan. It is for a caller that goes on watching the parents, and calls GiveCarriers when it ends. known are the links of the host, and may be
+// a little out of date.
+func (g *Guard) Follow(h *rtnl.Handle, known iter.Seq[rtnl.Link]) error {
+	return g.sync(h, known, true)
+}
+
+// linksOf returns the host ends and parents of endpoints that exist, by index. It asks the kernel for the parents, and
+// for host ends that are not known: they may be newer.
+func linksOf(h *rtnl.Handle, known iter.Seq[rtnl.Link], endpoints map[uint32]bpfEndpoint) (map[uint32]rtnl.Link, error) {
+	links, ask := make(map[uint32]rtnl.Link, len(endpoints)), make(map[uint32]bool)
+	for l := range known {
+		if _, ok := endpoints[uint32(l.Index)]; ok {
+			links[uint32(l.Index)] = l
+		}
+	}
+	for index, e := range endpoints {
+		if _, ok := links[index]; !ok {
+			ask[index] = true
+		}
+		ask[e.Parent] = true
+	}
+	for index := range ask {
+		if l, err := h.LinkByIndex(int(index)); err == nil {
+			links[index] = l
+		} else if !errors.Is(err, rtnl.ErrNotFound) {
+			return nil, err
+		}
+	}
+	return links, nil
+}
+
+func (g *Guard) sync(h *rtnl.Handle, known iter.Seq[rtnl.Link], takeCarriers bool) error {
+	endpoints, err1 := entries[uint32, bpfEndpoint](g.maps.Endpoints)
+	links, err2 := linksOf(h, known, endpoints)
+	if err := errors.Join(err1, err2); err != nil {
+		return err
 	}
 	var errs []error
 	parents := make(map[uint32]bool) // whether an endpoint shares the MAC

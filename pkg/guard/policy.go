@@ -1,7 +1,6 @@
 package guard
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -10,7 +9,6 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/cilium/ebpf"
 
@@ -258,24 +256,13 @@ func MayHavePolicies(dataDir, network string) (bool, error) {
 	return !slices.Contains(strings.Split(string(text), "\n"), network), err
 }
 
-// WaitPolicy waits until SetPolicies has written the policy of an endpoint, for at most timeout.
-func WaitPolicy(ctx context.Context, runDir string, index int, timeout time.Duration) error {
-	ctx, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
+// AwaitsPolicy reports whether SetPolicies has yet to write the policy of an endpoint. It does not take the lock.
+func AwaitsPolicy(runDir string, index int) (bool, error) {
 	endpoints, err := ebpf.LoadPinnedMap(filepath.Join(pinsOf(runDir), "maps", bpfMapEndpoints), nil)
 	if err != nil {
-		return err
+		return false, err
 	}
 	defer endpoints.Close()
-	for {
-		e, _, err := lookup[bpfEndpoint](endpoints, uint32(index))
-		if err != nil || e.Flags&bpfFlagAWAITS_POLICY == 0 {
-			return err
-		}
-		select {
-		case <-ctx.Done():
-			return fmt.Errorf("the agent has not written the network policies of the container within %s; it is cut off from the network until then", timeout)
-		case <-time.After(2 * time.Millisecond):
-		}
-	}
+	e, _, err := lookup[bpfEndpoint](endpoints, uint32(index))
+	return e.Flags&bpfFlagAWAITS_POLICY != 0, err
 }

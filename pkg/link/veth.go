@@ -32,6 +32,12 @@ func GatewayMAC() net.HardwareAddr { return net.HardwareAddr{0x02, 'u', 'l', 'h'
 // HostVethName is the name of the host end of the veth pair of an attachment.
 func HostVethName(attachment string) string { return fmt.Sprintf("ul%x", hash(attachment, 5)) }
 
+// IsHostVethName reports whether a name has the form of HostVethName.
+func IsHostVethName(name string) bool {
+	digits, ok := strings.CutPrefix(name, "ul")
+	return ok && len(digits) == 10 && strings.Trim(digits, "0123456789abcdef") == ""
+}
+
 // SegmentVethName is the name of the segment veth of a VNI: the end of a veth pair that
 // is the parent of the links that are in the VXLAN segment.
 func SegmentVethName(vni int) string { return "lg" + strconv.Itoa(vni) }

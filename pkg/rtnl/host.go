@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	"net/netip"
 	"reflect"
 	"slices"
@@ -39,13 +40,10 @@ func (s HostState) Link(name string) (Link, bool) {
 // Equal reports whether nothing has changed.
 func (s HostState) Equal(o HostState) bool { return reflect.DeepEqual(s, o) }
 
-// HostState reads the state; reach are the addresses for its Reach.
-func (h *Handle) HostState(reach []netip.Addr) (HostState, error) {
+// HostState reads the addresses and routes of all links of the host; reach are the addresses for its Reach.
+func (h *Handle) HostState(all iter.Seq[Link], reach []netip.Addr) (HostState, error) {
 	s := HostState{Reach: make(map[netip.Addr]string)}
-	links, err := h.Links()
-	if err != nil {
-		return s, err
-	}
+	links := slices.Collect(all)
 	addrs, err := h.Addrs(0)
 	if err != nil {
 		return s, err
@@ -96,10 +94,30 @@ func (h *Handle) HostState(reach []netip.Addr) (HostState, error) {
 	return s, nil
 }
 
-// WatchHost calls changed at the start, and whenever the HostState may have changed,
+// HostEvent says what has changed. The zero value means an address or a route.
+type HostEvent struct {
+	// Link is the index of a link that was added, changed or deleted.
+	Link int
+	// Lost: anything may have changed.
+	Lost bool
+}
+
+// WatchHost calls changed at the start, and whenever a link or the HostState may have changed,
 // until ctx ends. Then it returns nil. It ignores routes with the protocol numbers in own.
-func (h *Handle) WatchHost(ctx context.Context, own []uint8, changed func()) error {
-	return h.watchHost(ctx, changed, func(m Message) bool { return mayChangeHost(m, own) })
+func (h *Handle) WatchHost(ctx context.Context, own []uint8, changed func(HostEvent)) error {
+	return h.watchHost(ctx, func() { changed(HostEvent{Lost: true}) }, func(m Message) bool {
+		if m.Type != unix.RTM_NEWLINK && m.Type != unix.RTM_DELLINK {
+			if mayChangeHost(m, own) {
+				changed(HostEvent{})
+			}
+			return false
+		}
+		if len(m.Body) < unix.SizeofIfInfomsg {
+			return true
+		}
+		changed(HostEvent{Link: int(nl.DeserializeIfInfomsg(m.Body).Index)})
+		return false
+	})
 }
 
 // WatchRouteLoss calls lost at the start and, until ctx ends, whenever the host may

@@ -3,6 +3,7 @@ package rtnl
 import (
 	"context"
 	"fmt"
+	"iter"
 	"net/netip"
 	"os"
 	"slices"
@@ -69,7 +70,7 @@ route add default via 2001:db8::fe dev eth1
 route add default via 198.51.100.253 table 77
 route add unreachable 203.0.113.0/24`)
 	at := func(s string) netip.Addr { return netip.MustParseAddr(s) }
-	s, err := h.HostState([]netip.Addr{at("198.51.100.9"), at("203.0.113.9"), at("8.8.8.8"), at("2001:db8:9::9")})
+	s, err := h.HostState(allLinks(t, h), []netip.Addr{at("198.51.100.9"), at("203.0.113.9"), at("8.8.8.8"), at("2001:db8:9::9")})
 	must(t, err)
 	const want = `eth1 up=true broadcast=true 192.0.2.1/24 192.0.2.2/24 2001:db8::2/64 (temporary) 2001:db8::1/64
 eth2 up=true broadcast=false 198.51.100.1/24
@@ -79,12 +80,12 @@ default ["eth1"] uplinks ["eth2" "eth1"] reach map[8.8.8.8:eth2 198.51.100.9:eth
 	if got := hostText(s); got != want {
 		t.Errorf("got\n%s\nwant\n%s", got, want)
 	}
-	again, err := h.HostState([]netip.Addr{at("8.8.8.8"), at("198.51.100.9"), at("2001:db8:9::9")})
+	again, err := h.HostState(allLinks(t, h), []netip.Addr{at("8.8.8.8"), at("198.51.100.9"), at("2001:db8:9::9")})
 	if err != nil || !again.Equal(s) {
 		t.Errorf("again: %v\n%s", err, hostText(again))
 	}
 	testutil.Batch(t, n, "ip", "link set eth1 down")
-	after, err := h.HostState(nil)
+	after, err := h.HostState(allLinks(t, h), nil)
 	must(t, err)
 	if l, _ := after.Link("eth1"); l.Up || after.Equal(s) || slices.Contains(after.Default, "eth1") {
 		t.Errorf("with a link that is down:\n%s", hostText(after))
@@ -99,7 +100,7 @@ func TestWatchHost(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	notified := make(chan struct{}, 1000)
 	ended := make(chan error, 1)
-	go func() { ended <- h.WatchHost(ctx, []uint8{141}, func() { notified <- struct{}{} }) }()
+	go func() { ended <- h.WatchHost(ctx, []uint8{141}, func(HostEvent) { notified <- struct{}{} }) }()
 	drain := func() (count int) {
 		for {
 			select {
@@ -189,4 +190,13 @@ addr add 2001:db8::2/64 dev wire1 nodad`)
 	if got := strings.TrimSpace(testutil.Exec(t, n, "ip", "neigh", "show", "192.0.2.9")); got != set {
 		t.Errorf("%q, want %q", got, set)
 	}
+}
+
+func allLinks(t *testing.T, h *Handle) iter.Seq[Link] {
+	t.Helper()
+	links, err := h.Links()
+	if err != nil {
+		t.Fatal(err)
+	}
+	return slices.Values(links)
 }

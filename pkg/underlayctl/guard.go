@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
+	"slices"
 
 	"github.com/spf13/cobra"
 	"golang.org/x/sys/unix"
@@ -26,7 +27,11 @@ func (a *app) guardProblems(ctx context.Context) (problems []string, err error) 
 		return nil, err
 	}
 	defer h.Close()
-	inUse, err := guard.InUse(h)
+	links, err := h.Links()
+	if err != nil {
+		return nil, err
+	}
+	inUse, err := guard.InUse(h, slices.Values(links))
 	if errors.Is(err, unix.EPERM) {
 		return nil, nil
 	}

@@ -9,6 +9,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -25,6 +26,8 @@ import (
 	"github.com/underlay-cni/underlay/pkg/agent/config"
 	"github.com/underlay-cni/underlay/pkg/agent/event"
 	"github.com/underlay-cni/underlay/pkg/agent/server"
+	"github.com/underlay-cni/underlay/pkg/agent/state"
+	"github.com/underlay-cni/underlay/pkg/agent/state/statetest"
 	"github.com/underlay-cni/underlay/pkg/testutil"
 )
 
@@ -128,7 +131,14 @@ func seed(ctx context.Context, c datastore.Client) error {
 }
 
 // agentState returns fixed states of an agent's tasks.
-type agentState struct{}
+type agentState struct{ unreachable, cniConf string }
+
+func (agentState) Schedule() state.Schedule { return state.Schedule{} }
+
+func (a agentState) Sync(context.Context, *state.Snapshot) (state.Status, error) {
+	return state.Status{Results: state.Results{Segments: &state.Segments{All: a.Segments()}, Membership: &state.Membership{Reason: a.unreachable},
+		CNIConf: &state.CNIConf{Missing: a.cniConf}, Firewall: &state.Firewall{BlockingChains: a.Status().BlockingChains}}}, nil
+}
 
 func (agentState) Status() api.Routing {
 	return api.Routing{
@@ -160,25 +170,10 @@ func (bgpState) Status(context.Context) *api.BGP {
 	}}
 }
 
-func (agentState) Isolations() []api.Isolation { return nil }
-
 func (agentState) Segments() []api.Segment {
 	return []api.Segment{{VNI: 7, Port: 8472, Network: "red", Parent: "eth1", VTEP: netip.MustParseAddr("192.0.2.1"), MTU: 1450,
 		Nodes:     []api.SegmentNode{{Node: "n1", Hostname: "h1", VTEP: netip.MustParseAddr("192.0.2.1"), Port: 8472}},
 		Endpoints: []api.Endpoint{{Node: "n1", Hostname: "h1", MAC: "02:00:00:00:00:01", Address: netip.MustParseAddr("10.9.0.1")}}}}
-}
-
-// podsState has the problem of pods' networks.
-type podsState struct {
-	server.Pods
-	problem string
-}
-
-func (s podsState) CheckConf() error {
-	if s.problem == "" {
-		return nil
-	}
-	return errors.New(s.problem)
 }
 
 // startAPI serves the API until the script ends.
@@ -187,26 +182,19 @@ func startAPI(ts *testscript.TestScript, unreachable string) error {
 	events := event.NewLog(log, reg)
 	events.Add(api.Event{Kind: api.BlockClaimed, Block: netip.MustParsePrefix("10.5.0.0/26"), Message: "claimed a block"})
 	events.Add(api.Event{Kind: api.AddressConflict, Pool: "lan", Address: netip.MustParseAddr("192.0.2.9"), Message: "in use"})
+	l := client.New(dir+"/run", dir).Ledger
+	store := state.New(state.Config{Ledger: statetest.NewLedger(dir + "/agent"), Log: log}) // the script decides when there is a ledger
+	store.Add(agentState{unreachable, ts.Getenv("CNICONF")})
 	s := server.NewAPI(server.APIConfig{Config: config.Config{Node: "id-1", Hostname: "n1", RunDir: dir + "/run"}, Version: "v1", Log: log, Registry: reg, Events: events,
-		Ledger: client.New(dir+"/run", dir), Pending: func() []string { return nil }, Segments: agentState{}, Isolations: agentState{}, Routing: agentState{}, BGP: bgpState{},
-		Pods: podsState{problem: ts.Getenv("CNICONF")},
-		Datastore: func() error {
-			if unreachable == "" {
-				return nil
-			}
-			return errors.New(unreachable)
-		}})
+		Ledger: l, State: store, Pending: func() []string { return nil }, Routing: agentState{}, BGP: bgpState{}})
 	ctx, stop := context.WithCancel(context.Background())
-	ended := make(chan error, 1)
-	go func() { ended <- s.Run(ctx) }()
-	ts.Defer(func() { stop(); <-ended })
-	select {
-	case <-s.Ready():
-		return nil
-	case err := <-ended:
-		ended <- err
-		return err
-	}
+	ready := make(chan struct{})
+	var running sync.WaitGroup
+	running.Go(func() { _ = store.Run(ctx) })
+	running.Go(func() { _ = s.Serve(ctx, sync.OnceFunc(func() { close(ready) })) }) // it has no errors
+	ts.Defer(func() { stop(); running.Wait() })
+	<-ready
+	return store.Wait(ctx, func(now *state.Snapshot) bool { return len(now.Pending) == 0 })
 }
 
 // century keeps a cooldown in the list whenever the test runs.

@@ -150,7 +150,7 @@ func TestSegmentQuiet(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	notified := make(chan struct{}, 100)
 	ended := make(chan error)
-	go func() { ended <- h.WatchHost(ctx, nil, func() { notified <- struct{}{} }) }()
+	go func() { ended <- h.WatchHost(ctx, nil, func(rtnl.HostEvent) { notified <- struct{}{} }) }()
 	<-notified // the initial one
 	rest := func() (news int) {
 		for {

@@ -24,7 +24,7 @@ import (
 	current "github.com/containernetworking/cni/pkg/types/100"
 
 	"github.com/underlay-cni/underlay/ipam"
-	"github.com/underlay-cni/underlay/pkg/agent/api"
+	"github.com/underlay-cni/underlay/ipam/client"
 	"github.com/underlay-cni/underlay/pkg/cni"
 	"github.com/underlay-cni/underlay/pkg/fileutil"
 	"github.com/underlay-cni/underlay/pkg/netns"
@@ -37,9 +37,6 @@ func main() {
 
 const (
 	networksAnnotation = "k8s.v1.cni.cncf.io/networks"
-	// agentTimeout is how long an ADD waits for the agent, which may restart. It leaves most of the time that package cni gives a call
-	// to the plugins of the networks.
-	agentTimeout = 20 * time.Second
 	// undoTimeout limits the DELs after a failed ADD.
 	undoTimeout = 20 * time.Second
 )
@@ -51,6 +48,34 @@ type config struct {
 	Disabled bool `json:"disabled"`
 }
 
+// podAttachment is an attachment of a pod. Result is that of the CNI specification; nil until the ADD has ended.
+type podAttachment struct {
+	client.PodNetwork
+	Result json.RawMessage `json:"result,omitempty"`
+}
+
+// podRecord is what this plugin keeps of a container for its DEL, in client.PodsDir.
+type podRecord struct {
+	// Pod is namespace/name.
+	Pod         string `json:"pod"`
+	ContainerID string `json:"containerID"`
+	Netns       string `json:"netns"`
+	// Args are CNI_ARGS.
+	Args [][2]string `json:"args"`
+	// Primary is the attachment to the pod's primary network, which the runtime has made.
+	Primary   podAttachment   `json:"primary"`
+	Secondary []podAttachment `json:"secondary"`
+}
+
+// forLedger returns the record from which the agent writes the annotation network-status.
+func (p podRecord) forLedger() ipam.PodRecord {
+	out := ipam.PodRecord{ContainerID: p.ContainerID, Pod: p.Pod, UID: uidOf(p.Args)}
+	for _, a := range append([]podAttachment{p.Primary}, p.Secondary...) {
+		out.Interfaces = append(out.Interfaces, ipam.PodInterface{Network: a.Name, IfName: a.IfName, Result: a.Result})
+	}
+	return out
+}
+
 func load(stdin []byte) (*config, error) {
 	c := &config{}
 	return c, cni.Decode(stdin, c)
@@ -58,12 +83,12 @@ func load(stdin []byte) (*config, error) {
 
 // record returns the path of the file with the networks of a container. It is kept over a reboot, as the files of other plugins are.
 func (c *config) record(containerID string) string {
-	return filepath.Join(api.PodsDir(), containerID+".json")
+	return filepath.Join(client.PodsDir(), containerID+".json")
 }
 
 // runtime executes the plugins of other networks. libcni keeps their results beside the records.
 func (c *config) runtime(req *cni.Request) *libcni.CNIConfig {
-	return libcni.NewCNIConfigWithCacheDir(filepath.SplitList(req.Path), api.PodsDir(), nil)
+	return libcni.NewCNIConfigWithCacheDir(filepath.SplitList(req.Path), client.PodsDir(), nil)
 }
 
 func add(ctx context.Context, req *cni.Request, c *config) (*current.Result, error) {
@@ -77,7 +102,7 @@ func add(ctx context.Context, req *cni.Request, c *config) (*current.Result, err
 	if req.Args.Owner == "" { // not a pod
 		return first, nil
 	}
-	if a := c.RuntimeConfig.PodAnnotations; a != nil && a[networksAnnotation] == "" && a[api.DefaultNetworkAnnotation] == "" {
+	if a := c.RuntimeConfig.PodAnnotations; a != nil && a[networksAnnotation] == "" && a[client.DefaultNetworkAnnotation] == "" {
 		return first, nil // most pods need neither the agent nor the API server
 	}
 	// Before other networks, which may replace the default route. If the plugin is disabled, Multus may attach the pod to them.
@@ -88,22 +113,26 @@ func add(ctx context.Context, req *cni.Request, c *config) (*current.Result, err
 		return first, nil
 	}
 	args := runtimeArgs()
-	networks, err := ask(ctx, req.Args.Owner, uidOf(args))
-	if err != nil || len(networks) == 0 {
-		return first, err
+	host := client.Host()
+	networks, err := host.PodNetworks(ctx, req.Args.Owner, uidOf(args))
+	if err != nil {
+		return nil, cni.Errorf(types.ErrTryAgainLater, "networks of pod %s: %w", req.Args.Owner, err)
+	}
+	if len(networks) == 0 {
+		return first, nil
 	}
 	for _, n := range networks {
 		if err := checkInstalled(n, filepath.SplitList(req.Path)); err != nil {
 			return nil, cni.Errorf(types.ErrInvalidNetworkConfig, "network %s: %w", n.Name, err)
 		}
 	}
-	p := api.PodAttachments{Pod: req.Args.Owner, ContainerID: req.ContainerID, Netns: req.Netns, Args: args}
-	p.Primary = api.PodAttachment{PodNetwork: api.PodNetwork{Name: c.Name, IfName: req.IfName}}
+	p := podRecord{Pod: req.Args.Owner, ContainerID: req.ContainerID, Netns: req.Netns, Args: args}
+	p.Primary = podAttachment{PodNetwork: client.PodNetwork{Name: c.Name, IfName: req.IfName}}
 	if p.Primary.Result, err = json.Marshal(first); err != nil {
 		return nil, err
 	}
 	for _, n := range networks {
-		p.Secondary = append(p.Secondary, api.PodAttachment{PodNetwork: n})
+		p.Secondary = append(p.Secondary, podAttachment{PodNetwork: n})
 	}
 	// The record comes first, so that a DEL finds what an interrupted ADD has made.
 	if err := c.write(p); err != nil {
@@ -111,41 +140,20 @@ func add(ctx context.Context, req *cni.Request, c *config) (*current.Result, err
 	}
 	err = attach(ctx, c.runtime(req), &p)
 	if err == nil {
-		err = c.write(p)
+		err = errors.Join(c.write(p), host.SetPod(ctx, p.forLedger()))
 	}
 	if err != nil {
 		undo, cancel := context.WithTimeout(context.WithoutCancel(ctx), undoTimeout)
 		defer cancel()
 		return nil, errors.Join(err, c.detach(undo, req))
 	}
+	host.Notify()
 	return first, nil
-}
-
-// ask asks the agent for the networks of a pod.
-func ask(ctx context.Context, pod, uid string) ([]api.PodNetwork, error) {
-	ctx, cancel := context.WithTimeout(ctx, agentTimeout)
-	defer cancel()
-	agent := api.NewClient(ipam.RunDir())
-	defer agent.Close()
-	for {
-		networks, err := agent.PodNetworks(ctx, pod, uid)
-		if !errors.Is(err, api.ErrNoAgent) {
-			if err != nil {
-				err = cni.Errorf(types.ErrTryAgainLater, "networks of pod %s: %w", pod, err)
-			}
-			return networks, err
-		}
-		select {
-		case <-ctx.Done():
-			return nil, cni.Errorf(types.ErrTryAgainLater, "networks of pod %s: %w", pod, err)
-		case <-time.After(100 * time.Millisecond):
-		}
-	}
 }
 
 // checkInstalled returns an error if a plugin of a network is not installed. If an ADD found that only when it executes the plugin, each DEL
 // would fail, too, and the runtime would never release the addresses of the pod's primary network.
-func checkInstalled(n api.PodNetwork, folders []string) error {
+func checkInstalled(n client.PodNetwork, folders []string) error {
 	list, err := libcni.ConfListFromBytes(n.Config)
 	if err != nil {
 		return err
@@ -163,7 +171,7 @@ func checkInstalled(n api.PodNetwork, folders []string) error {
 }
 
 // attach attaches the container to each network, in the order of the annotation.
-func attach(ctx context.Context, runtime *libcni.CNIConfig, p *api.PodAttachments) error {
+func attach(ctx context.Context, runtime *libcni.CNIConfig, p *podRecord) error {
 	for i := range p.Secondary {
 		a := &p.Secondary[i]
 		list, err := libcni.ConfListFromBytes(a.Config)
@@ -192,7 +200,7 @@ func attach(ctx context.Context, runtime *libcni.CNIConfig, p *api.PodAttachment
 }
 
 // setDefaultRoutes replaces the default routes of the pod, in the address families of the gateways that its annotation names.
-func setDefaultRoutes(path string, n api.PodNetwork) error {
+func setDefaultRoutes(path string, n client.PodNetwork) error {
 	if len(n.Gateways) == 0 {
 		return nil
 	}
@@ -231,7 +239,7 @@ func setDefaultRoutes(path string, n api.PodNetwork) error {
 	return nil
 }
 
-func runtimeConf(p api.PodAttachments, a api.PodAttachment) *libcni.RuntimeConf {
+func runtimeConf(p podRecord, a podAttachment) *libcni.RuntimeConf {
 	return &libcni.RuntimeConf{ContainerID: p.ContainerID, NetNS: p.Netns, IfName: a.IfName, Args: p.Args, CapabilityArgs: a.Capabilities}
 }
 
@@ -255,12 +263,12 @@ func uidOf(args [][2]string) string {
 	return ""
 }
 
-func (c *config) write(p api.PodAttachments) error {
+func (c *config) write(p podRecord) error {
 	text, err := json.Marshal(p)
 	if err != nil {
 		return err
 	}
-	if err := os.MkdirAll(api.PodsDir(), 0o700); err != nil {
+	if err := os.MkdirAll(client.PodsDir(), 0o700); err != nil {
 		return err
 	}
 	return fileutil.WriteFile(c.record(p.ContainerID), text, 0o600)
@@ -268,7 +276,7 @@ func (c *config) write(p api.PodAttachments) error {
 
 // read returns the record of a container; found is false if there is none. If it is damaged, as after a disk error, the cache of libcni has what
 // a DEL needs.
-func (c *config) read(containerID string) (p api.PodAttachments, found bool, err error) {
+func (c *config) read(containerID string) (p podRecord, found bool, err error) {
 	text, err := os.ReadFile(c.record(containerID))
 	if errors.Is(err, fs.ErrNotExist) {
 		return p, false, nil
@@ -277,10 +285,10 @@ func (c *config) read(containerID string) (p api.PodAttachments, found bool, err
 		return p, err == nil, err
 	}
 	cached, err := c.runtime(new(cni.Request)).GetCachedAttachments(containerID)
-	p = api.PodAttachments{ContainerID: containerID}
+	p = podRecord{ContainerID: containerID}
 	for _, a := range cached {
 		p.Args = a.CniArgs
-		p.Secondary = append(p.Secondary, api.PodAttachment{PodNetwork: api.PodNetwork{Name: a.Network, IfName: a.IfName, Config: a.Config, Capabilities: a.CapabilityArgs}})
+		p.Secondary = append(p.Secondary, podAttachment{PodNetwork: client.PodNetwork{Name: a.Network, IfName: a.IfName, Config: a.Config, Capabilities: a.CapabilityArgs}})
 	}
 	return p, err == nil, err
 }
@@ -310,6 +318,11 @@ func (c *config) detach(ctx context.Context, req *cni.Request) error {
 	}
 	if len(errs) > 0 {
 		return errors.Join(errs...)
+	}
+	if host := client.Host(); host.Exists() {
+		if err := host.DeletePod(ctx, req.ContainerID); err != nil { // as for addresses, a DEL does not fail for that
+			fmt.Fprintf(os.Stderr, "underlay: pod %s stays in the ledger: %v\n", p.Pod, err)
+		}
 	}
 	if err := os.Remove(c.record(req.ContainerID)); !errors.Is(err, fs.ErrNotExist) { // DEL and GC may run at the same time
 		return err

@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"net"
-	"net/http"
 	"os"
 	"path/filepath"
 	"strings"
@@ -15,7 +14,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/underlay-cni/underlay/ipam"
-	"github.com/underlay-cni/underlay/pkg/agent/api"
+	"github.com/underlay-cni/underlay/ipam/client"
 	"github.com/underlay-cni/underlay/pkg/cni"
 	"github.com/underlay-cni/underlay/pkg/testutil"
 )
@@ -61,19 +60,13 @@ func TestAdd(t *testing.T) {
 		if err := os.WriteFile(filepath.Join(dir, "fake"), []byte(plugin), 0o755); err != nil {
 			t.Fatal(err)
 		}
-		networks := []api.PodNetwork{}
+		networks := []client.PodNetwork{}
 		for _, name := range strings.Fields(tt.interfaces) {
 			config := fmt.Sprintf(`{"cniVersion": "1.0.0", "name": %q, "plugins": [{"type": "fake"}%s]}`, name,
 				map[string]string{"no-plugin": `, {"type": "none"}`, "no-ipam": `, {"type": "fake", "ipam": {"type": "none"}}`}[name])
-			networks = append(networks, api.PodNetwork{Name: "default/" + name, IfName: name, Config: json.RawMessage(config)})
+			networks = append(networks, client.PodNetwork{Name: "default/" + name, IfName: name, Config: json.RawMessage(config)})
 		}
-		socket, err := net.Listen("unix", filepath.Join(dir, api.SocketName))
-		if err != nil {
-			t.Fatal(err)
-		}
-		agent := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _ = json.NewEncoder(w).Encode(networks) })}
-		go agent.Serve(socket)
-		defer agent.Close()
+		serveNetworks(t, dir, networks)
 
 		useDir(t, dir)
 		req := &cni.Request{ContainerID: "c1", Netns: "/none", IfName: "eth0", Path: dir, Args: cni.Args{Owner: "default/web"}, Stdin: []byte(
@@ -85,6 +78,21 @@ func TestAdd(t *testing.T) {
 		_, err = add(t.Context(), req, conf)
 		if tt.err == "" && err != nil || tt.err != "" && (err == nil || !strings.Contains(err.Error(), tt.err)) {
 			t.Errorf("%q: ADD: %v, want %q", tt.interfaces, err, tt.err)
+		}
+		interfaces := func() (names []string) { // as the agent learns of them
+			contents, err := client.Host().Contents(t.Context())
+			if err != nil {
+				t.Fatal(err)
+			}
+			for _, p := range contents.Pods {
+				for _, i := range p.Interfaces {
+					names = append(names, i.IfName)
+				}
+			}
+			return names
+		}
+		if got, attached := strings.Join(interfaces(), " "), err == nil && tt.interfaces != ""; attached && got != "eth0 "+tt.interfaces || !attached && got != "" {
+			t.Errorf("%q: the ledger has the interfaces %q", tt.interfaces, got)
 		}
 		if tt.damaged {
 			if err := os.WriteFile(conf.record("c1"), nil, 0o600); err != nil {
@@ -98,7 +106,7 @@ func TestAdd(t *testing.T) {
 		if diff := cmp.Diff(tt.want, strings.Join(strings.Split(strings.TrimSpace(string(calls)), "\n"), ", ")); diff != "" {
 			t.Errorf("%q: calls (-want +got):\n%s", tt.interfaces, diff)
 		}
-		if left, _ := filepath.Glob(dir + "/pods/*.json"); len(left) > 0 {
+		if left, _ := filepath.Glob(dir + "/pods/*.json"); len(left)+len(interfaces()) > 0 {
 			t.Errorf("%q: records are left: %q", tt.interfaces, left)
 		}
 	}
@@ -112,8 +120,8 @@ func TestCheck(t *testing.T) {
 	}
 	useDir(t, dir)
 	c := &config{}
-	network := api.PodNetwork{Name: "default/lan", IfName: "net1", Config: json.RawMessage(`{"cniVersion": "1.0.0", "name": "lan", "plugins": [{"type": "fake"}]}`)}
-	if err := c.write(api.PodAttachments{ContainerID: "c1", Secondary: []api.PodAttachment{{PodNetwork: network}}}); err != nil {
+	network := client.PodNetwork{Name: "default/lan", IfName: "net1", Config: json.RawMessage(`{"cniVersion": "1.0.0", "name": "lan", "plugins": [{"type": "fake"}]}`)}
+	if err := c.write(podRecord{ContainerID: "c1", Secondary: []podAttachment{{PodNetwork: network}}}); err != nil {
 		t.Fatal(err)
 	}
 	if err := check(t.Context(), &cni.Request{ContainerID: "c1", Netns: "/none", Path: dir}, c); err != nil {
@@ -133,7 +141,7 @@ func TestNoNetworks(t *testing.T) {
 	if result, err := add(t.Context(), req, conf); err != nil || result == nil {
 		t.Errorf("ADD: %v, %v", result, err)
 	}
-	conf.RuntimeConfig.PodAnnotations[api.DefaultNetworkAnnotation] = "lan"
+	conf.RuntimeConfig.PodAnnotations[client.DefaultNetworkAnnotation] = "lan"
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	if _, err := add(ctx, req, conf); err == nil || !strings.Contains(err.Error(), "networks of pod default/web") {
@@ -182,8 +190,8 @@ func TestGC(t *testing.T) {
 	for _, r := range []struct{ id, first, ifName string }{
 		{"valid", "pods", "net1"}, {"invalid", "pods", "net2"}, {"before", "old-name", "net3"}, {"deleted", "pods", "both"},
 	} {
-		p := api.PodAttachments{ContainerID: r.id, Primary: api.PodAttachment{PodNetwork: api.PodNetwork{Name: r.first, IfName: "eth0"}}}
-		p.Secondary = []api.PodAttachment{{PodNetwork: api.PodNetwork{Name: "n", IfName: r.ifName, Config: json.RawMessage(`{"cniVersion": "1.0.0", "name": "n", "plugins": [{"type": "fake"}, {"type": "sbr"}]}`)}}}
+		p := podRecord{ContainerID: r.id, Primary: podAttachment{PodNetwork: client.PodNetwork{Name: r.first, IfName: "eth0"}}}
+		p.Secondary = []podAttachment{{PodNetwork: client.PodNetwork{Name: "n", IfName: r.ifName, Config: json.RawMessage(`{"cniVersion": "1.0.0", "name": "n", "plugins": [{"type": "fake"}, {"type": "sbr"}]}`)}}}
 		if err := c.write(p); err != nil {
 			t.Fatal(err)
 		}
@@ -207,4 +215,22 @@ func TestGC(t *testing.T) {
 	if diff := cmp.Diff([]string{c.record("before"), c.record("valid")}, left); diff != "" {
 		t.Errorf("records (-want +got):\n%s", diff)
 	}
+}
+
+// serveNetworks answers each request on the agent's socket with the networks of a pod, until the test ends.
+func serveNetworks(t *testing.T, runDir string, networks []client.PodNetwork) {
+	t.Helper()
+	socket, err := net.Listen("unix", filepath.Join(runDir, client.Socket))
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { socket.Close() })
+	go func() {
+		for c, err := socket.Accept(); err == nil; c, err = socket.Accept() {
+			if json.NewDecoder(c).Decode(new(client.Request)) == nil {
+				_ = json.NewEncoder(c).Encode(client.Response{Networks: networks})
+			}
+			c.Close()
+		}
+	}()
 }

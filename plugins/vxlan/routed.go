@@ -9,6 +9,7 @@ import (
 	"github.com/containernetworking/cni/pkg/types"
 	current "github.com/containernetworking/cni/pkg/types/100"
 
+	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/client"
 	"github.com/underlay-cni/underlay/pkg/attachment"
 	"github.com/underlay-cni/underlay/pkg/cni"
@@ -72,7 +73,7 @@ func interfaceOf(prev *current.Result, req *cni.Request) *current.Interface {
 
 // routedMTU returns the MTU of the interface, after comparing the configuration with the
 // network's device, which the agent created.
-func (c *config) routedMTU(n client.NetworkState) (int, error) {
+func (c *config) routedMTU(n ipam.NetworkState) (int, error) {
 	d, found, err := vxlan.FindNetwork(nil, c.network())
 	switch {
 	case err != nil:

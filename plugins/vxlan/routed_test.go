@@ -6,7 +6,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
-	"github.com/underlay-cni/underlay/ipam/client"
+	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/pkg/rtnl"
 	"github.com/underlay-cni/underlay/pkg/testutil"
 )
@@ -57,7 +57,7 @@ default via 198.51.100.1 dev eth1 metric 1 mtu 1430
 // TestNoVXLAN: a network of type hostgw needs another configuration.
 func TestNoVXLAN(t *testing.T) {
 	t.Parallel()
-	if _, err := (&config{Network: "pods"}).routedMTU(client.NetworkState{Ready: true}); err == nil || !strings.Contains(err.Error(), "leave out the plugin vxlan") {
+	if _, err := (&config{Network: "pods"}).routedMTU(ipam.NetworkState{Ready: true}); err == nil || !strings.Contains(err.Error(), "leave out the plugin vxlan") {
 		t.Error(err)
 	}
 }

@@ -34,7 +34,7 @@ func (c *config) addSegment(ctx context.Context, req *cni.Request) (res *current
 			return nil, err
 		}
 	}
-	id, err := c.segment()
+	id, err := c.segment(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -69,11 +69,11 @@ func (c *config) addSegment(ctx context.Context, req *cni.Request) (res *current
 
 // segment returns VNI and port of the segment: those of the configuration, or those that the
 // cluster has chosen for the network of this name.
-func (c *config) segment() (ipam.Segment, error) {
+func (c *config) segment(ctx context.Context) (ipam.Segment, error) {
 	if c.VNI != 0 {
 		return ipam.Segment{VNI: c.VNI, Port: cmp.Or(c.Port, ipam.DefaultVXLANPort)}, nil
 	}
-	networks, err := client.Host().Networks()
+	networks, err := client.Host().Networks(ctx)
 	if err != nil {
 		return ipam.Segment{}, err
 	}
@@ -255,7 +255,7 @@ func (c *config) deleteUnused(ctx context.Context) error {
 	if c.Mode != modeSegment {
 		return nil
 	}
-	id, err := c.segment()
+	id, err := c.segment(ctx)
 	if err != nil {
 		return nil // if the agent does not know it, the next GC deletes it
 	}
@@ -276,7 +276,7 @@ func (c *config) segmentStatus(ctx context.Context, _ *cni.Request) error {
 		return err
 	}
 	defer h.Close()
-	id, err := c.segment()
+	id, err := c.segment(ctx)
 	if err == nil {
 		var desired vxlan.Segment
 		desired, err = c.desired(h, id)
@@ -303,7 +303,7 @@ func (c *config) checkSegment(ctx context.Context, req *cni.Request) error {
 	if err != nil {
 		return err
 	}
-	id, err := c.segment()
+	id, err := c.segment(ctx)
 	if err == nil && r.Shared.Segment.VNI != id.VNI {
 		err = cni.CheckErrorf("the ledger has the attachment in segment %d, not in %d", r.Shared.Segment.VNI, id.VNI)
 	}

@@ -34,7 +34,24 @@ type Status struct {
 	Drained bool `json:"drained,omitempty"`
 	// Routing is nil for an agent without a datastore.
 	Routing *Routing `json:"routing,omitempty"`
+	// Problems of all tasks.
+	Problems []Problem `json:"problems,omitempty"`
 }
+
+// Problem is something on this node that an operator has to correct.
+type Problem struct {
+	// Task that reports it, and Name of its kind in CamelCase, such as "NoNodeAddress". Several may have the same name.
+	Task string `json:"task"`
+	Name string `json:"name"`
+	// Message says what is wrong, and Fix what to do.
+	Message string `json:"message"`
+	Fix     string `json:"fix"`
+}
+
+// SyncFailed is the name of the problem of a task whose last attempt has failed.
+const SyncFailed = "SyncFailed"
+
+func (p Problem) String() string { return p.Message + "; " + p.Fix }
 
 // Routing is the state of this node's routes to peers.
 type Routing struct {

@@ -64,11 +64,6 @@ func (c *Client) Isolations(ctx context.Context) (i []Isolation, err error) {
 	return i, c.get(ctx, "/v1/isolations", nil, &i)
 }
 
-// PodNetworks returns the secondary networks, which a pod asks for by annotation. pod is namespace/name; uid may be "".
-func (c *Client) PodNetworks(ctx context.Context, pod, uid string) (n []PodNetwork, err error) {
-	return n, c.get(ctx, "/v1/pods/"+pod+"/networks", url.Values{"uid": {uid}}, &n)
-}
-
 // Events calls fn with the events after a sequence number that the agent remembers, and, with follow, with each one to come, until
 // ctx or the agent ends or fn returns an error.
 func (c *Client) Events(ctx context.Context, after uint64, follow bool, fn func(Event) error) (err error) {

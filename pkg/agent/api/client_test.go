@@ -33,7 +33,7 @@ func TestAgentEnds(t *testing.T) {
 			defer c.Close()
 			done := make(chan error)
 			go func() {
-				_, err := c.PodNetworks(t.Context(), "default/web", "")
+				_, err := c.Status(t.Context())
 				done <- err
 			}()
 			end(l)

@@ -25,6 +25,8 @@ import (
 	"github.com/underlay-cni/underlay/pkg/agent/api"
 	"github.com/underlay-cni/underlay/pkg/agent/config"
 	"github.com/underlay-cni/underlay/pkg/agent/event"
+	"github.com/underlay-cni/underlay/pkg/agent/state"
+	"github.com/underlay-cni/underlay/pkg/agent/state/statetest"
 	"github.com/underlay-cni/underlay/pkg/netns"
 	"github.com/underlay-cni/underlay/pkg/testutil"
 )
@@ -63,7 +65,10 @@ func runAgent(text string) {
 	}
 	ctx, _ := signal.NotifyContext(context.Background(), unix.SIGTERM)
 	log := slog.New(slog.NewTextHandler(os.Stderr, nil))
-	err := New(Config{Settings: func() (*config.BGP, error) { return &conf.BGP, nil }, Node: "n1", DrainFile: conf.Dir + "/drained", Ledger: newLedger(conf.Dir), Log: log, Events: event.NewLog(log, prometheus.NewRegistry())}).Run(ctx)
+	l := newLedger(conf.Dir)
+	store := state.New(state.Config{Ledger: l.Ledger, Log: log, DrainFile: conf.Dir + "/drained"})
+	store.Add(New(Config{Stored: func() (*config.BGP, error) { return &conf.BGP, nil }, Node: "n1", Restarted: l.Exists(), Log: log, Events: event.NewLog(log, prometheus.NewRegistry())}))
+	err := store.Run(ctx)
 	if err != nil {
 		panic(err)
 	}
@@ -131,7 +136,7 @@ func (b *bed) fill() {
 		b.claim("uid", p)
 	}
 	b.claim("other", netip.MustParsePrefix("10.6.0.0/26"))
-	if err := b.ledger.SetNetworks(map[string]client.NetworkState{"pods": {AnnouncedPool: "uid"}, "others": {}}); err != nil {
+	if err := b.ledger.SetNetworks(b.t.Context(), map[string]ipam.NetworkState{"pods": {AnnouncedPool: "uid"}, "others": {}}); err != nil {
 		b.t.Fatal(err)
 	}
 }
@@ -147,7 +152,13 @@ func (b *bed) claim(pool string, p netip.Prefix) {
 type agent struct {
 	*Task
 	settings atomic.Pointer[config.BGP]
-	changed  event.Trigger
+	store    *state.Store
+}
+
+// notify has the task read its settings and the drain file again.
+func (a *agent) notify() {
+	a.store.Notify()
+	a.wake()
 }
 
 func (b *bed) start(conf config.BGP) *agent {
@@ -155,15 +166,16 @@ func (b *bed) start(conf config.BGP) *agent {
 	conf = withDefaults(conf)
 	log := slog.New(slog.NewTextHandler(b.t.Output(), nil))
 	b.events = event.NewLog(log, prometheus.NewRegistry())
-	a := &agent{changed: event.NewTrigger()}
+	a := &agent{}
 	a.settings.Store(&conf)
-	a.Task = New(Config{Settings: func() (*config.BGP, error) { return a.settings.Load(), nil }, Node: "n1", DrainFile: b.drain, Ledger: b.ledger, Log: log, Events: b.events, Changed: a.changed})
+	a.Task = New(Config{Stored: func() (*config.BGP, error) { return a.settings.Load(), nil }, Node: "n1", Restarted: true, Log: log, Events: b.events})
 	b.t.Cleanup(func() {
 		if a.speaker != nil {
 			a.speaker.close()
 		}
 	})
-	testutil.RunTasks(b.t, a.Task)
+	a.store, _ = statetest.Run(b.t, state.Config{Ledger: b.ledger.Ledger, DrainFile: b.drain}, a.Task)
+	testutil.Eventually(b.t, "the first sync", func() bool { return len(a.store.Snapshot().Pending) == 0 })
 	return a
 }
 

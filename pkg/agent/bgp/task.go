@@ -2,11 +2,11 @@
 //
 //   - It connects to routers and does not listen on TCP port 179, which a routing daemon of the host may use. With BFD it listens on UDP
 //     ports 3784 and 4784 of all addresses, so the host can have no other BFD daemon.
-//   - It announces the node's blocks in networks with viaRouters. It reads them from local files, so it works without the datastore. After a
+//   - It announces the node's blocks in networks with viaRouters. It has them from the ledger, so it works without the datastore. After a
 //     restart, routers get all routes before the End-of-RIB marker, and keep those that they have.
 //   - It accepts no routes. Thus all nodes may have one AS number.
 //   - When the agent ends, in whatever way, its connections are closed without a NOTIFICATION, and routers keep the routes for the time of
-//     graceful restart. `underlayctl node drain` and `underlayd --remove` withdraw them.
+//     graceful restart. `underlayctl node drain` and `underlayd remove` withdraw them.
 //
 // The protocol is implemented by gobgp.
 package bgp
@@ -16,10 +16,8 @@ import (
 	"context"
 	"errors"
 	"hash/fnv"
-	"io/fs"
 	"log/slog"
 	"net/netip"
-	"os"
 	"slices"
 	"sync"
 	"time"
@@ -28,20 +26,18 @@ import (
 	"github.com/osrg/gobgp/v4/pkg/packet/bgp"
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/underlay-cni/underlay/ipam/client"
 	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/pkg/agent/api"
 	"github.com/underlay-cni/underlay/pkg/agent/config"
 	"github.com/underlay-cni/underlay/pkg/agent/event"
+	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/link"
-	"github.com/underlay-cni/underlay/pkg/reconciler"
-	"github.com/underlay-cni/underlay/pkg/routetable"
 	"github.com/underlay-cni/underlay/pkg/rtnl"
 )
 
 const (
-	// resyncInterval is the longest time between two syncs, and retryInterval that while a router has no session.
-	resyncInterval, retryInterval = 30 * time.Second, 2 * time.Second
+	// retryInterval is the time between two syncs while a router has no session.
+	retryInterval = 2 * time.Second
 	// fillTime is how long the agent goes on announcing routes that a new ledger lacks: it fills the ledger meanwhile, if the file was
 	// deleted or damaged.
 	fillTime = time.Minute
@@ -51,16 +47,13 @@ const (
 
 // Config of a Task. All fields but Registry are required.
 type Config struct {
-	// Settings returns the settings that apply now; nil if the node announces nothing.
-	Settings func() (*config.BGP, error)
-	Node     datastore.NodeID
-	// DrainFile exists while the node is drained; see config.Config.
-	DrainFile string
-	Ledger    *client.Client
+	// Stored returns the settings that apply unless a snapshot has others; nil if the node announces nothing.
+	Stored func() (*config.BGP, error)
+	Node   datastore.NodeID
+	// Restarted: another agent has run since the boot, so packets were forwarded while it was away.
+	Restarted bool
 	Log       *slog.Logger
 	Events    *event.Log
-	// Changed has a value after changes of the settings, the ledger, networks.json and DrainFile.
-	Changed <-chan struct{}
 	// Registry takes the metrics; nil for none.
 	Registry prometheus.Registerer
 }
@@ -68,8 +61,7 @@ type Config struct {
 // Task announces the blocks of this node; see the package comment.
 type Task struct {
 	Config
-	ready     chan struct{}
-	changed   event.Trigger // wakes sync
+	wake      func()
 	problems  problems
 	host      *rtnl.Handle
 	restarted bool
@@ -92,61 +84,56 @@ type Task struct {
 
 // New makes a Task.
 func New(c Config) *Task {
-	// The ledger is valid for one boot, and the agent creates it.
-	settings, _ := c.Settings() // sync reports the error
-	t := &Task{Config: c, settings: settings, restarted: c.Ledger.Exists(), began: time.Now(), ready: make(chan struct{}), changed: event.NewTrigger(), established: make(map[netip.Addr]bool)}
+	settings, _ := c.Stored() // sync reports the error
+	t := &Task{Config: c, settings: settings, restarted: c.Restarted, began: time.Now(), established: make(map[netip.Addr]bool)}
 	if c.Registry != nil {
 		c.Registry.MustRegister(newMetrics(t))
 	}
 	return t
 }
 
-func (t *Task) String() string { return "bgp" }
-
-// Ready is closed when the agent has begun to connect to routers.
-func (t *Task) Ready() <-chan struct{} { return t.ready }
-
-// Run announces until ctx ends. The sessions go on until the process ends; see speaker.leave.
-func (t *Task) Run(ctx context.Context) (err error) {
-	if t.host, err = rtnl.Open(); err != nil { // it stays open, as gobgp runs until the process ends
-		return err
-	}
-	defer func() {
-		if t.speaker != nil {
-			err = errors.Join(err, t.speaker.leave(context.WithoutCancel(ctx)))
-		}
-	}()
-	t.changed.Follow(ctx, t.Changed)
-	ready := sync.OnceFunc(func() { close(t.ready) })
-	return reconciler.Loop{
-		Trigger: t.changed,
-		Watch: func(ctx context.Context) error {
-			return t.host.WatchHost(ctx, []uint8{routetable.Protocol}, t.changed.Notify)
-		},
-		Sync: func(ctx context.Context) time.Duration {
-			next, err := t.sync(ctx)
-			failure := ""
-			if err != nil && ctx.Err() == nil {
-				failure = err.Error()
-			}
-			t.mu.Lock()
-			changed := failure != t.failure
-			t.failure = failure
-			t.mu.Unlock()
-			if changed && failure != "" {
-				t.Log.Warn("BGP routes are not complete", "err", failure)
-			}
-			ready()
-			return next
-		},
-	}.Run(ctx)
+// Schedule implements state.Task.
+func (t *Task) Schedule() state.Schedule {
+	return state.Schedule{Name: "bgp", Failure: "BGP routes are not complete", MinInterval: 5 * time.Millisecond,
+		On: state.LedgerBlocks | state.NetworkStates | state.Drained | state.Interfaces | state.BGPResult}
 }
 
-// sync announces what has to be announced, to all routers that are known. It returns when to call it again.
-func (t *Task) sync(ctx context.Context) (next time.Duration, err error) {
-	settings, err := t.Settings()
-	if err != nil {
-		return retryInterval, err
+// Start implements state.Starter.
+func (t *Task) Start(_ context.Context, wake func()) (err error) {
+	t.wake = wake
+	t.host, err = rtnl.Open() // it stays open, as gobgp runs until the process ends
+	return err
+}
+
+// Stop implements state.Stopper. The sessions go on until the process ends; see speaker.leave.
+func (t *Task) Stop(ctx context.Context) error {
+	if t.speaker == nil {
+		return nil
+	}
+	return t.speaker.leave(ctx)
+}
+
+// Sync implements state.Task: it announces what has to be announced, to all routers that are known.
+func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status, err error) {
+	failure := ""
+	if err = t.announce(ctx, now); err != nil {
+		failure = err.Error()
+	}
+	t.mu.Lock()
+	t.failure = failure
+	t.mu.Unlock()
+	if t.speaker != nil && t.discover(ctx) {
+		out.Again = retryInterval
+	}
+	return out, err
+}
+
+func (t *Task) announce(ctx context.Context, now *state.Snapshot) (err error) {
+	var settings *config.BGP
+	if now.BGP != nil {
+		settings = now.BGP.Settings
+	} else if settings, err = t.Stored(); err != nil {
+		return err
 	}
 	if t.speaker != nil && (settings == nil || !t.speaker.serves(*settings)) {
 		t.stop()
@@ -158,16 +145,13 @@ func (t *Task) sync(ctx context.Context) (next time.Duration, err error) {
 	t.settings = settings
 	t.mu.Unlock()
 	if settings == nil {
-		return resyncInterval, nil
+		return nil
 	}
-	prefixes, drained, err := t.readPrefixes(ctx, settings.Announce)
-	if err != nil {
-		return retryInterval, err // with a part of the routes, a router would drop the others
-	}
+	prefixes := t.prefixesOf(now.Ledger, settings.Announce)
 	if t.speaker == nil {
 		s, err := newSpeaker(ctx, *settings, routerID(t.host, t.Node), &sessionLog{t.Log, t.failed}, t.peerChanged)
 		if err != nil {
-			return retryInterval, err
+			return err
 		}
 		s.restarted = t.restarted
 		t.mu.Lock()
@@ -178,13 +162,9 @@ func (t *Task) sync(ctx context.Context) (next time.Duration, err error) {
 	err = t.speaker.announce(prefixes, settings.Communities)
 	peers, unreachable := findPeers(t.host, *settings, t.peers)
 	t.mu.Lock()
-	t.prefixes, t.drained, t.peers, t.missing = prefixes, drained, peers, unreachable
+	t.prefixes, t.drained, t.peers, t.missing = prefixes, now.Ledger.Drained, peers, unreachable
 	t.mu.Unlock()
-	err = errors.Join(err, t.forward(peers, prefixes), t.speaker.connect(ctx, peers))
-	if t.discover(ctx) || err != nil {
-		return retryInterval, err
-	}
-	return resyncInterval, nil
+	return errors.Join(err, t.forward(peers, prefixes), t.speaker.connect(ctx, peers))
 }
 
 // stop ends all sessions, and routers drop the routes.
@@ -219,35 +199,18 @@ func interfacesOf(peers []peer) (names []string) {
 	return names
 }
 
-// readPrefixes returns what this node announces: its blocks and others, or nothing while it is drained.
-func (t *Task) readPrefixes(ctx context.Context, others []netip.Prefix) (prefixes []netip.Prefix, drained bool, err error) {
-	if _, err := os.Stat(t.DrainFile); err == nil {
-		return nil, true, nil
-	} else if !errors.Is(err, fs.ErrNotExist) {
-		return nil, false, err
+// prefixesOf returns what this node announces: its blocks and others, or nothing while it is drained.
+func (t *Task) prefixesOf(l state.Ledger, others []netip.Prefix) []netip.Prefix {
+	if l.Drained {
+		return nil
 	}
-	networks, err := t.Ledger.Networks()
-	if err != nil {
-		return nil, false, err
-	}
-	id, err := t.Ledger.ID(ctx)
-	if err != nil {
-		return nil, false, err
-	}
-	if t.ledger != "" && (id != t.ledger || networks == nil) {
+	if t.ledger != "" && (l.ID != t.ledger || l.Networks == nil) {
 		t.filling = time.Now()
 	}
-	t.ledger = id
-	prefixes = slices.Clone(others)
-	for _, n := range networks {
-		if n.AnnouncedPool == "" {
-			continue
-		}
-		pool, err := t.Ledger.PoolOnNode(ctx, n.AnnouncedPool)
-		if err != nil {
-			return nil, false, err
-		}
-		for _, b := range pool.Blocks {
+	t.ledger = l.ID
+	prefixes := slices.Clone(others)
+	for _, n := range l.Networks {
+		for _, b := range l.Pools[n.AnnouncedPool].Blocks {
 			if b.Claimed && !b.Releasing {
 				prefixes = append(prefixes, b.CIDR)
 			}
@@ -257,7 +220,7 @@ func (t *Task) readPrefixes(ctx context.Context, others []netip.Prefix) (prefixe
 		prefixes = append(prefixes, t.prefixes...)
 	}
 	slices.SortFunc(prefixes, netip.Prefix.Compare)
-	return slices.Compact(prefixes), false, nil
+	return slices.Compact(prefixes)
 }
 
 // discover returns whether a router has no session. Then it looks for those that are configured by an interface.
@@ -330,7 +293,7 @@ func (t *Task) peerChanged(e *apiutil.WatchEventMessage_PeerEvent, _ time.Time) 
 		t.problems.set(router, "")
 		t.Log.Info("BGP session established", "router", router, "as", e.Peer.State.PeerASN)
 	case was:
-		t.changed.Notify() // the address of the session may be gone
+		t.wake() // the address of the session may be gone
 		t.Events.Add(api.Event{Kind: api.BGPSessionLost, Address: router, Message: cmp.Or(t.problems.get(router), "the BGP session has ended")})
 	}
 }

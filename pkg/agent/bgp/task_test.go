@@ -116,21 +116,21 @@ func TestAnnounce(t *testing.T) {
 		more := netip.MustParsePrefix("10.5.0.64/26")
 		b.claim("uid", more)
 		began := time.Now()
-		a.changed.Notify()
+		a.notify()
 		b.waitRoute(more, addrs[0])
 		t.Logf("the router has a new block after %s", time.Since(began))
 		if done, err := b.ledger.StopAllocating(t.Context(), "uid", more); err != nil || !done {
 			t.Fatal(done, err)
 		}
 		began = time.Now()
-		a.changed.Notify()
+		a.notify()
 		b.waitRoute(more, "")
 		t.Logf("the router has dropped a released block after %s", time.Since(began))
 
 		if err := os.WriteFile(b.drain, nil, 0o600); err != nil {
 			t.Fatal(err)
 		}
-		a.changed.Notify()
+		a.notify()
 		b.waitRoute(blocks[0], "")
 		b.waitRoute(blocks[1], "")
 		if s := a.Status(t.Context()); !s.Drained || s.Routers[0].Announced != 0 {
@@ -139,7 +139,7 @@ func TestAnnounce(t *testing.T) {
 		if err := os.Remove(b.drain); err != nil {
 			t.Fatal(err)
 		}
-		a.changed.Notify()
+		a.notify()
 		b.waitRoute(blocks[0], addrs[0])
 
 		// Another IPv6 address does not end the session, which is one of IPv4.
@@ -164,7 +164,7 @@ func TestSettingsChange(t *testing.T) {
 			next := *a.settings.Load()
 			change(&next)
 			a.settings.Store(&next)
-			a.changed.Notify()
+			a.notify()
 		}
 		anycast := netip.MustParsePrefix("203.0.113.0/28")
 		set(func(c *config.BGP) { c.Announce = []netip.Prefix{anycast} })
@@ -183,12 +183,12 @@ func TestSettingsChange(t *testing.T) {
 		testutil.Eventually(t, "a BFD session", func() bool { return p.detectionTime(b) == 12*time.Second })
 
 		old := a.settings.Swap(nil)
-		a.changed.Notify()
+		a.notify()
 		b.waitRoute(blocks[0], "")
 		b.waitRoute(blocks[1], "")
 		testutil.Eventually(t, "no status", func() bool { return a.Status(t.Context()) == nil })
 		a.settings.Store(old)
-		a.changed.Notify()
+		a.notify()
 		b.waitRoute(blocks[0], addrs[0])
 	})
 }
@@ -200,16 +200,22 @@ func TestLedgerLost(t *testing.T) {
 	a := b.start(config.BGP{})
 	a.established(t)
 	b.run("monitor", "ip", "monitor", "route")
-	for i, lost := range []string{"networks.json", "ledger.db"} {
-		if err := os.Remove(filepath.Join(b.ledger.RunDir(), lost)); err != nil {
+	for i, lose := range []func() error{
+		func() error { return b.ledger.SetNetworks(t.Context(), nil) },
+		func() error { return os.Remove(filepath.Join(b.ledger.RunDir(), "ledger.db")) },
+	} {
+		if err := lose(); err != nil {
+			t.Fatal(err)
+		}
+		if _, err := a.store.ReadLedger(t.Context()); err != nil {
 			t.Fatal(err)
 		}
 		anycast := netip.MustParsePrefix(fmt.Sprintf("203.0.113.%d/32", i))
 		settings := *a.settings.Load()
 		settings.Announce = append(settings.Announce, anycast)
 		a.settings.Store(&settings)
-		a.changed.Notify()
-		b.waitRoute(anycast, addrs[0]) // by a sync without the file
+		a.notify()
+		b.waitRoute(anycast, addrs[0]) // by a sync with what is left
 		b.fill()
 	}
 	text, err := os.ReadFile(filepath.Join(b.dir, "monitor.log"))
@@ -283,9 +289,6 @@ func TestBoot(t *testing.T) {
 		agent := b.startProcess(config.BGP{GracefulRestart: 2 * time.Minute, Announce: []netip.Prefix{anycast}})
 		b.waitRoute(anycast, addrs[0])
 		testutil.Eventually(t, want, func() bool { return strings.Contains(b.vtysh("show bgp neighbors 192.0.2.1"), want) })
-		if _, err := b.ledger.ID(t.Context()); err != nil { // another task of the agent creates the ledger
-			t.Fatal(err)
-		}
 		_ = agent.Process.Kill()
 		_ = agent.Wait()
 	}
@@ -306,7 +309,7 @@ func TestRoutesReplaced(t *testing.T) {
 	testutil.Exec(t, b.node, "ip", "route", "add", "default", "via", gateway[0])
 	more := netip.MustParsePrefix("10.5.0.64/26")
 	b.claim("uid", more)
-	a.changed.Notify()
+	a.notify()
 	b.waitRoute(more, addrs[0]) // a sync later
 	if r := a.Status(t.Context()).Routers[0]; r.Address.String() != gateway[0] || !r.Since.Equal(since) {
 		t.Errorf("the session did not survive a moment without the default route: %+v", r)
@@ -331,7 +334,7 @@ func TestMultihop(t *testing.T) {
 	a.wait(t, "the other path", func(s api.BGP) bool { return s.Routers[0].Interface == "eth9" })
 	more := netip.MustParsePrefix("10.5.0.64/26")
 	b.claim("uid", more)
-	a.changed.Notify()
+	a.notify()
 	b.waitRoute(more, addrs[0]) // a sync later
 	if r := a.Status(t.Context()).Routers[0]; !r.Since.Equal(since) {
 		t.Errorf("the session was established again: %+v", r)
@@ -363,7 +366,7 @@ func TestUnusableGateway(t *testing.T) {
 	b.waitRoute(blocks[0], addrs[0])
 	more := netip.MustParsePrefix("10.5.0.64/26")
 	b.claim("uid", more)
-	a.changed.Notify()
+	a.notify()
 	b.waitRoute(more, addrs[0]) // a sync later
 	a.wait(t, "the reason", func(s api.BGP) bool {
 		return len(s.Routers) == 2 && s.Routers[0].State == api.BGPEstablished && strings.Contains(s.Routers[1].Reason, "of type blackhole")

@@ -2,6 +2,7 @@ package blocks
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -26,12 +27,14 @@ import (
 	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/ipam/datastore/datastoretest"
 	"github.com/underlay-cni/underlay/ipam/ledger"
+	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/testutil"
 )
 
 // node is a node of a test with its ledger, and an agent that can be stopped.
 type node struct {
 	*Task
+	others *results
 	dir    string
 	cancel context.CancelFunc
 	ended  chan error
@@ -41,18 +44,47 @@ func newLedger(dir string) *ledger.Ledger {
 	return ledger.New(ledger.Options{RunDir: filepath.Join(dir, "run"), AuditLog: filepath.Join(dir, "audit.jsonl"), Discover: func() ([]ipam.DiscoveredAttachment, error) { return nil, nil }})
 }
 
-// start starts the agent of a node in dir, and waits until it is connected.
-func start(t *testing.T, b datastore.Backend, name, dir string) *node {
+// newTask returns the task of a node in dir, which does not run.
+func newTask(t *testing.T, b datastore.Backend, name, dir string, log *slog.Logger) *Task {
 	t.Helper()
-	cache, log := datastore.NewCache(b), slog.New(slog.NewTextHandler(t.Output(), nil)).With("node", name)
-	task, err := New(Config{Backend: b, Cache: cache, Ledger: newLedger(dir), Node: datastore.NodeID(name), Hostname: name, StateFile: filepath.Join(dir, "node.json"),
+	cache, l := datastore.NewCache(b), newLedger(dir)
+	store := state.New(state.Config{Ledger: l, Log: log, Cache: cache, Node: datastore.NodeID(name)})
+	task, err := New(Config{Backend: b, State: store, Ledger: l, Node: datastore.NodeID(name), Hostname: name, StateFile: filepath.Join(dir, "node.json"),
 		Log: log, Leader: NewLeader(b, cache, log, nil)})
 	if err != nil {
 		t.Fatal(err)
 	}
+	return task
+}
+
+// results stands for the other tasks of an agent.
+type results struct{ latest atomic.Pointer[state.Results] }
+
+func (*results) Schedule() state.Schedule { return state.Schedule{On: state.PluginStep} }
+
+func (r *results) Sync(context.Context, *state.Snapshot) (state.Status, error) {
+	return state.Status{Results: *cmp.Or(r.latest.Load(), &state.Results{})}, nil
+}
+
+// publish has the other tasks return results.
+func (n *node) publish(r state.Results) {
+	n.others.latest.Store(&r)
+	n.State.Notify()
+}
+
+func (n *node) setAddresses(addresses []netip.Addr) {
+	n.publish(state.Results{Routing: &state.Routing{Addresses: addresses}})
+}
+
+// start starts the agent of a node in dir, and waits until it is connected.
+func start(t *testing.T, b datastore.Backend, name, dir string) *node {
+	t.Helper()
+	task := newTask(t, b, name, dir, slog.New(slog.NewTextHandler(t.Output(), nil)).With("node", name))
+	others := &results{}
+	task.State.Add(task, others)
 	ctx, cancel := context.WithCancel(t.Context())
-	n := &node{task, dir, cancel, make(chan error, 1)}
-	go func() { n.ended <- task.Run(ctx) }()
+	n := &node{task, others, dir, cancel, make(chan error, 1)}
+	go func() { n.ended <- task.State.Run(ctx) }()
 	t.Cleanup(n.stop)
 	eventually(t, "connected", func() bool { return task.Err() == nil })
 	return n
@@ -160,8 +192,7 @@ func TestNoLists(t *testing.T) {
 	b := datastoretest.NewFake()
 	createPool(t, b, "lan", "10.5.0.0/16", datastore.Flat)
 	n := start(t, b, "n1", t.TempDir())
-	own := datastore.Selector{Node: "n1"}
-	eventually(t, "cached", func() bool { _, ok := n.Cache.Blocks(own); return ok })
+	eventually(t, "cached", func() bool { return n.cluster().OwnBlocks != nil })
 	var lists atomic.Int32
 	b.SetFaults(func(r datastoretest.Request) datastoretest.Fault {
 		if r.Method == "List" && r.Object.Kind == datastore.BlockKind {
@@ -171,7 +202,7 @@ func TestNoLists(t *testing.T) {
 	})
 	inUse := func(want bool) func() bool {
 		return func() bool {
-			all, _ := n.Cache.Blocks(own)
+			all := n.cluster().OwnBlocks
 			return want == slices.ContainsFunc(all, func(b datastore.Block) bool { return b.InUse })
 		}
 	}
@@ -180,12 +211,10 @@ func TestNoLists(t *testing.T) {
 		if _, err := n.add(t, "lan", name); err != nil {
 			t.Fatal(err)
 		}
-		n.wake.Notify()
 		eventually(t, "written that the address is in use", inUse(true))
 		if _, err := n.Ledger.Release(t.Context(), ipam.ReleaseRequest{Attachment: ipam.AttachmentID{Network: "lan", ContainerID: name, IfName: "eth0"}}); err != nil {
 			t.Fatal(err)
 		}
-		n.wake.Notify()
 		eventually(t, "written that no address is in use", inUse(false))
 	}
 	// Some are allowed: the leader begins to follow the pool, and the cache may be behind on a busy machine.
@@ -268,10 +297,7 @@ func TestInvalidNode(t *testing.T) {
 func TestUnusedPool(t *testing.T) {
 	t.Parallel()
 	b, dir := datastoretest.NewFake(), t.TempDir()
-	task, err := New(Config{Backend: b, Cache: datastore.NewCache(b), Ledger: newLedger(dir), Node: "n1", StateFile: filepath.Join(dir, "node.json"), Log: slog.New(slog.DiscardHandler)})
-	if err != nil {
-		t.Fatal(err)
-	}
+	task := newTask(t, b, "n1", dir, slog.New(slog.DiscardHandler))
 	lists, last := 0, make(map[string]synced)
 	b.SetFaults(func(datastoretest.Request) datastoretest.Fault {
 		if lists++; lists == 1 {
@@ -280,7 +306,7 @@ func TestUnusedPool(t *testing.T) {
 		return datastoretest.None
 	})
 	for range 4 {
-		_, _ = task.syncPool(t.Context(), "uid", block.PoolOnNode{}, last)
+		_, _ = task.syncPool(t.Context(), &state.Snapshot{}, "uid", last)
 		s := last["uid"]
 		s.next = time.Now().Add(-time.Second)
 		last["uid"] = s
@@ -294,20 +320,17 @@ func TestUnusedPool(t *testing.T) {
 func TestLostRelease(t *testing.T) {
 	t.Parallel()
 	b, dir, ctx := datastoretest.NewFake(), t.TempDir(), t.Context()
-	task, err := New(Config{Backend: b, Cache: datastore.NewCache(b), Ledger: newLedger(dir), Node: "n1", StateFile: filepath.Join(dir, "node.json"), Log: slog.New(slog.DiscardHandler)})
-	if err != nil {
-		t.Fatal(err)
-	}
-	err = errors.Join(task.Ledger.SetPools(ctx, []ipam.Pool{{Name: "lan", UID: "uid"}}),
+	task := newTask(t, b, "n1", dir, slog.New(slog.DiscardHandler))
+	err := errors.Join(task.Ledger.SetPools(ctx, []ipam.Pool{{Name: "lan", UID: "uid"}}),
 		task.Ledger.AddBlock(ctx, "uid", netip.MustParsePrefix("192.0.2.7/32"), 1, ""), task.Ledger.SetPools(ctx, nil))
-	locals, localErr := task.Ledger.PoolsOnNode(ctx, "uid")
+	now, localErr := task.State.ReadLedger(ctx)
 	err = errors.Join(err, localErr)
-	for _, uid := range task.poolsToSync(ctx) {
-		_, syncErr := task.syncPool(ctx, uid, locals[uid], make(map[string]synced))
+	for _, uid := range task.poolsToSync(now) {
+		_, syncErr := task.syncPool(ctx, now, uid, make(map[string]synced))
 		err = errors.Join(err, syncErr)
 	}
-	if pools, lerr := task.Ledger.PoolsWithBlocks(ctx); len(pools) > 0 || err != nil || lerr != nil {
-		t.Errorf("the ledger has blocks of %q, %v, %v", pools, err, lerr)
+	if left, lerr := task.Ledger.PoolOnNode(ctx, "uid"); len(left.Blocks) > 0 || err != nil || lerr != nil {
+		t.Errorf("the ledger has the blocks %v, %v, %v", left.Blocks, err, lerr)
 	}
 }
 
@@ -339,9 +362,9 @@ func TestRequestedAddress(t *testing.T) {
 		}
 	}
 	n, other := start(t, b, "n1", t.TempDir()), start(t, b, "n2", t.TempDir())
-	other.SetAddresses([]netip.Addr{netip.MustParseAddr("192.0.2.12"), netip.MustParseAddr("192.0.2.112")})
+	other.setAddresses([]netip.Addr{netip.MustParseAddr("192.0.2.12"), netip.MustParseAddr("192.0.2.112")})
 	eventually(t, "the addresses of n2 are known", func() bool {
-		return slices.ContainsFunc(n.Cache.Nodes(), func(o datastore.Node) bool { return len(o.Addresses) > 0 })
+		return slices.ContainsFunc(n.cluster().Nodes, func(o datastore.Node) bool { return len(o.Addresses) > 0 })
 	})
 	for address, want := range map[string]string{"192.0.2.50": "", "192.0.2.150": "", "192.0.2.210": `ips: 192.0.2.210 is in a range of pool "db"`,
 		"192.0.2.12": `ips: 192.0.2.12 is an address of node "n2"`, "192.0.2.112": `ips: 192.0.2.112 is an address of node "n2"`} {
@@ -367,14 +390,11 @@ func TestReadErrors(t *testing.T) {
 			return datastoretest.None
 		})
 		var text bytes.Buffer
-		cache, log := datastore.NewCache(b), slog.New(slog.NewTextHandler(&text, nil))
-		n, err := New(Config{Backend: b, Cache: cache, Ledger: newLedger(dir), Node: "n1", StateFile: filepath.Join(dir, "node.json"), Log: log, Leader: NewLeader(b, cache, log, nil)})
-		if err != nil {
-			t.Fatal(err)
-		}
-		stop := testutil.RunTasks(t, n)
+		n := newTask(t, b, "n1", dir, slog.New(slog.NewTextHandler(&text, nil)))
+		n.State.Add(n)
+		stop := testutil.RunTasks(t, n.State)
 		time.Sleep(time.Minute)
-		err = n.claim(t.Context(), client.Claim{Pool: "lan"})
+		err := n.claim(t.Context(), client.Claim{Pool: "lan"})
 		stop()
 		if !errors.Is(err, datastore.ErrUnavailable) {
 			t.Errorf("claim: %v", err)
@@ -425,10 +445,7 @@ func TestConflictMetric(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		b := datastoretest.NewFake()
-		task, err := New(Config{Backend: b, Cache: datastore.NewCache(b), Ledger: newLedger(t.TempDir()), Node: "n1", Log: slog.New(slog.DiscardHandler)})
-		if err != nil {
-			t.Fatal(err)
-		}
+		task := newTask(t, b, "n1", t.TempDir(), slog.New(slog.DiscardHandler))
 		for range 3 {
 			task.notify(block.Conflict, datastore.BlockSpec{Pool: "lan"})
 			time.Sleep(resyncInterval)
@@ -503,11 +520,8 @@ func TestRestart(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	twin, err := New(Config{Backend: b, Cache: datastore.NewCache(b), Ledger: newLedger(t.TempDir()), Node: "n1", Hostname: "twin", StateFile: filepath.Join(t.TempDir(), "node.json"), Log: slog.New(slog.DiscardHandler)})
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := twin.connect(t.Context(), func() {}); !errors.Is(err, datastore.ErrSessionExists) {
+	twin := newTask(t, b, "n1", t.TempDir(), slog.New(slog.DiscardHandler))
+	if err := twin.connect(t.Context()); !errors.Is(err, datastore.ErrSessionExists) {
 		t.Errorf("a second agent with the same identity: %v", err)
 	}
 	addresses := func() string {
@@ -515,7 +529,7 @@ func TestRestart(t *testing.T) {
 		return fmt.Sprint(record.Addresses, err)
 	}
 	const known = "[192.0.2.1] <nil>"
-	n.SetAddresses([]netip.Addr{netip.MustParseAddr("192.0.2.1")})
+	n.setAddresses([]netip.Addr{netip.MustParseAddr("192.0.2.1")})
 	eventually(t, "addresses", func() bool { return addresses() == known })
 	n.stop()
 	n = start(t, b, "n1", dir)
@@ -543,7 +557,8 @@ func TestShutdown(t *testing.T) {
 			t.Fatal(err)
 		}
 		n := start(t, b, "n1", t.TempDir())
-		n.ShutsDown = func() bool { return shutsDown }
+		n.publish(state.Results{Node: &state.Node{ShutsDown: shutsDown}})
+		eventually(t, "published", func() bool { return n.State.Snapshot().Node != nil })
 		for _, c := range []string{"c1", "c2", "c3"} {
 			if _, err := n.add(t, "lan", c); err != nil {
 				t.Fatal(err)
@@ -596,7 +611,7 @@ func TestLedgerLost(t *testing.T) {
 	}
 }
 
-// TestPoolStatus: the status of a pool is written when it has changed much, and then wakes no task of the nodes.
+// TestPoolStatus: the status of a pool is written when it has changed much, and then causes no sync of blocks.
 func TestPoolStatus(t *testing.T) {
 	t.Parallel()
 	old := datastore.PoolStatus{Usable: 200, Free: 100, Nodes: 50}
@@ -630,32 +645,26 @@ func TestPoolStatus(t *testing.T) {
 		}
 	}
 
-	b, dir := datastoretest.NewFake(), t.TempDir()
-	createPool(t, b, "lan", "192.0.2.0/24", datastore.Flat)
-	n, err := New(Config{Backend: b, Cache: datastore.NewCache(b), Ledger: newLedger(dir), Node: "n1", StateFile: filepath.Join(dir, "node.json"), Log: slog.New(slog.DiscardHandler)})
-	if err != nil {
-		t.Fatal(err)
-	}
-	go n.Cache.Run(t.Context())
-	eventually(t, "cached", func() bool { return n.Cache.Status().Synced })
-	var written ledgerPools
-	for i := range 2 {
-		p := n.Cache.Pools()[0]
-		p.Status = datastore.PoolStatus{Nodes: i + 1}
-		if _, err := n.Client.UpdatePoolStatus(t.Context(), p); err != nil {
-			t.Fatal(err)
+	synctest.Test(t, func(t *testing.T) {
+		b := datastoretest.NewFake()
+		createPool(t, b, "lan", "192.0.2.0/24", datastore.Flat)
+		n := newTask(t, b, "n1", t.TempDir(), slog.New(slog.DiscardHandler))
+		n.Leader = nil
+		n.State.Add(n)
+		defer testutil.RunTasks(t, n.State)()
+		for i := range 2 {
+			time.Sleep(time.Minute)
+			p, syncs := n.cluster().Pools[0], promtest.ToFloat64(n.metrics.syncs.WithLabelValues("ok"))
+			p.Status = datastore.PoolStatus{Nodes: i + 1}
+			if _, err := n.Client.UpdatePoolStatus(t.Context(), p); err != nil {
+				t.Fatal(err)
+			}
+			time.Sleep(2 * checkInterval)
+			if now := promtest.ToFloat64(n.metrics.syncs.WithLabelValues("ok")); n.Pools()[p.UID].Nodes != i+1 || now != syncs {
+				t.Errorf("%+v, after %v more syncs", n.Pools(), now-syncs)
+			}
 		}
-		eventually(t, "cached", func() bool { return n.Cache.Pools()[0].Status == p.Status })
-		if err := n.setPools(t.Context(), &written); err != nil || n.Pools()[p.UID].Nodes != i+1 {
-			t.Errorf("%+v, %v", n.Pools(), err)
-		}
-		if i == 0 {
-			<-n.woken // by the new pool
-		}
-	}
-	if len(n.woken) > 0 {
-		t.Error("woken by a change of the status")
-	}
+	})
 }
 
 // TestPoolMetrics: only the first nodes report how full the pools are.
@@ -668,7 +677,7 @@ func TestPoolMetrics(t *testing.T) {
 		nodes = append(nodes, start(t, b, fmt.Sprint("n", i), t.TempDir()))
 	}
 	for i, n := range nodes {
-		eventually(t, "all nodes and the status are known", func() bool { return len(n.Cache.Nodes()) == len(nodes) && n.Cache.Pools()[0].Status.Usable > 0 })
+		eventually(t, "all nodes and the status are known", func() bool { return len(n.cluster().Nodes) == len(nodes) && n.cluster().Pools[0].Status.Usable > 0 })
 		want := 2
 		if i == poolReporters {
 			want = 0
@@ -783,7 +792,7 @@ func TestRestored(t *testing.T) {
 func TestRestoredRevision(t *testing.T) {
 	t.Parallel()
 	n := start(t, datastoretest.NewFake(), "n1", t.TempDir())
-	eventually(t, "cached", func() bool { return len(n.Cache.Nodes()) == 1 })
+	eventually(t, "cached", func() bool { return len(n.cluster().Nodes) == 1 })
 	if err := n.checkNode(t.Context(), &registration{}); err != nil {
 		t.Errorf("as it was written: %v", err)
 	}

@@ -49,7 +49,7 @@ func (m poolMetrics) Describe(ch chan<- *prometheus.Desc) { ch <- poolUsable; ch
 // Collect implements prometheus.Collector.
 func (m poolMetrics) Collect(ch chan<- prometheus.Metric) {
 	before := 0
-	for _, n := range m.Cache.Nodes() {
+	for _, n := range m.cluster().Nodes {
 		if n.Name < string(m.Node) {
 			before++
 		}
@@ -57,7 +57,7 @@ func (m poolMetrics) Collect(ch chan<- prometheus.Metric) {
 	if before >= poolReporters {
 		return
 	}
-	for _, p := range m.Cache.Pools() {
+	for _, p := range m.cluster().Pools {
 		if p.Status.Usable > 0 { // else the leader has not written it yet
 			ch <- prometheus.MustNewConstMetric(poolUsable, prometheus.GaugeValue, float64(p.Status.Usable), p.Name)
 			ch <- prometheus.MustNewConstMetric(poolFree, prometheus.GaugeValue, float64(p.Status.Free), p.Name)

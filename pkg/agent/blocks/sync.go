@@ -11,39 +11,18 @@ import (
 	"github.com/underlay-cni/underlay/ipam/block"
 	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/pkg/agent/event"
-	"github.com/underlay-cni/underlay/pkg/reconciler"
+	"github.com/underlay-cni/underlay/pkg/agent/state"
 )
 
 const (
-	// resyncInterval is the longest time between two syncs of a pool, and ledgerInterval between two reads of the ledger.
-	resyncInterval, ledgerInterval = 2 * time.Minute, 5 * time.Second
-	// syncDelay is how long changes are collected before a sync, and the shortest time between two updates of the pools.
+	// resyncInterval is the longest time between two syncs of a pool, and checkInterval between two looks at what is due.
+	resyncInterval, checkInterval = 2 * time.Minute, 5 * time.Second
+	// syncDelay is how long changes are collected before a sync.
 	syncDelay = 100 * time.Millisecond
 	// replacedDelay is how long there are no new claims in a pool that was created again: nodes first claim what their containers have
 	// of the former one, which may have been deleted with all custom resources.
 	replacedDelay = 10 * time.Second
 )
-
-// followPools gives the ledger the pools of the datastore, whenever they change, until ctx ends.
-func (t *Task) followPools(ctx context.Context) {
-	errs := event.ErrorLog{Log: t.Log}
-	var written ledgerPools
-	_ = reconciler.Loop{Trigger: t.Cache.Subscribe(), MinInterval: syncDelay, Sync: func(ctx context.Context) time.Duration {
-		next, cache := ledgerInterval, t.Cache.Status()
-		errs.Warn("cannot read all objects of the datastore", cache.Err)
-		if cache.Synced {
-			err := t.setPools(ctx, &written)
-			if ctx.Err() != nil {
-				return 0
-			}
-			errs.Warn("cannot write the cluster pools to the ledger", err)
-			if err != nil {
-				next = minDelay
-			}
-		}
-		return next
-	}}.Run(ctx)
-}
 
 // ledgerPools are the pools that were last written to a ledger, and the ID of that ledger.
 type ledgerPools struct {
@@ -51,14 +30,10 @@ type ledgerPools struct {
 	pools  []ipam.Pool
 }
 
-// setPools uses the pools of the cache, and writes them to the ledger if they have changed or the ledger is another one.
-func (t *Task) setPools(ctx context.Context, written *ledgerPools) error {
-	id, err := t.Ledger.ID(ctx)
-	if err != nil {
-		return err
-	}
+// setPools uses the pools of a snapshot, and writes them to the ledger if they have changed or the ledger is another one.
+func (t *Task) setPools(ctx context.Context, now *state.Snapshot) error {
 	var use []ipam.Pool
-	all := t.Cache.Pools()
+	all := now.Cluster.Pools
 	reasons, pools := datastore.CheckPools(all), make(map[string]block.Pool)
 	for _, p := range all {
 		loaded, err := p.IPAM()
@@ -72,30 +47,26 @@ func (t *Task) setPools(ctx context.Context, written *ledgerPools) error {
 		t.known[p.Name] = p.UID
 		pools[p.UID] = block.Pool{Pool: loaded, Quota: p.Quota, ClusterFree: p.Status.Free, Nodes: p.Status.Nodes, NoClaimsBefore: t.noClaimsBefore[p.UID]}
 	}
-	if use, err = t.keepInvalid(ctx, use, pools); err != nil {
+	use, err := t.keepInvalid(ctx, now.Cluster.Invalid, use, pools)
+	if err != nil {
 		return err
 	}
-	now := ledgerPools{id, use}
-	changed := !reflect.DeepEqual(now, *written)
-	if changed {
+	if want := (ledgerPools{now.Ledger.ID, use}); !reflect.DeepEqual(want, t.written) {
 		if err := t.Ledger.SetPools(ctx, use); err != nil {
 			return err
 		}
 		t.file.update(func(s *State) { s.Pools = use })
-		*written = now
+		t.written = want
 	}
 	t.mu.Lock()
 	t.pools, t.reasons = pools, reasons
 	t.mu.Unlock()
-	if changed {
-		t.wake.Notify()
-	}
 	return nil
 }
 
 // keepInvalid adds the pools that cannot be decoded, as the ledger has them from before.
-func (t *Task) keepInvalid(ctx context.Context, use []ipam.Pool, pools map[string]block.Pool) ([]ipam.Pool, error) {
-	for _, o := range t.Cache.Status().Invalid {
+func (t *Task) keepInvalid(ctx context.Context, invalid []*datastore.InvalidObject, use []ipam.Pool, pools map[string]block.Pool) ([]ipam.Pool, error) {
+	for _, o := range invalid {
 		if o.Kind != datastore.PoolKind || slices.ContainsFunc(use, func(p ipam.Pool) bool { return p.Name == o.Name }) {
 			continue
 		}
@@ -131,7 +102,7 @@ func (t *Task) register(ctx context.Context) (*registration, error) {
 		return nil, err
 	}
 	t.mu.Lock()
-	if t.node.Addresses == nil { // until SetAddresses is called
+	if t.node.Addresses == nil { // until a snapshot has them
 		t.node.Addresses = n.Addresses
 	}
 	if t.node.Segments == nil {
@@ -162,7 +133,7 @@ func (t *Task) waitPools(ctx context.Context) error {
 		select {
 		case <-ctx.Done():
 			return context.Cause(ctx)
-		case <-t.woken:
+		case <-t.synced:
 		}
 	}
 	return nil
@@ -212,7 +183,7 @@ var errRestored = errors.New("the record of this node was deleted or rolled back
 
 // checkNode returns errRestored if another process has deleted this node's record, or written an older one.
 func (t *Task) checkNode(ctx context.Context, r *registration) error {
-	all := t.Cache.Nodes()
+	all := t.cluster().Nodes
 	i := slices.IndexFunc(all, func(n datastore.Node) bool { return n.Name == string(t.Node) })
 	if i < 0 || all[i].Epoch < r.written.Epoch { // or the cache is behind
 		n, err := t.Client.Node(ctx, t.Node)
@@ -253,18 +224,9 @@ func (t *Task) syncBlocks(ctx context.Context, r *registration) error {
 		if err := t.writeNode(ctx, r); err != nil {
 			return err
 		}
-		next := ledgerInterval
-		pools := t.poolsToSync(ctx)
-		onNode, err := t.Ledger.PoolsOnNode(ctx, pools...)
-		if ctx.Err() != nil {
-			return context.Cause(ctx)
-		}
-		errs.Warn("cannot read the blocks of this node from the ledger", err)
-		if err != nil {
-			next, pools = minDelay, nil
-		}
-		for _, uid := range pools {
-			wait, err := t.syncPool(ctx, uid, onNode[uid], last)
+		next, now := checkInterval, t.State.Snapshot()
+		for _, uid := range t.poolsToSync(now) {
+			wait, err := t.syncPool(ctx, now, uid, last)
 			if ctx.Err() != nil {
 				return context.Cause(ctx)
 			}
@@ -274,9 +236,7 @@ func (t *Task) syncBlocks(ctx context.Context, r *registration) error {
 		select {
 		case <-ctx.Done():
 			return context.Cause(ctx)
-		case <-t.Changed:
-		case <-t.cacheChanged:
-		case <-t.woken:
+		case <-t.synced:
 		case <-time.After(next):
 		}
 		select {
@@ -289,15 +249,18 @@ func (t *Task) syncBlocks(ctx context.Context, r *registration) error {
 
 // poolsToSync returns the pools in use, and those that are not although this node has blocks of them. If the response to the release of a
 // block was lost, only the ledger has the block.
-func (t *Task) poolsToSync(ctx context.Context) []string {
-	uids, _ := t.Ledger.PoolsWithBlocks(ctx) // PoolsOnNode returns the error
+func (t *Task) poolsToSync(now *state.Snapshot) (uids []string) {
+	for uid, p := range now.Ledger.Pools {
+		if slices.ContainsFunc(p.Blocks, func(b block.BlockOnNode) bool { return b.Claimed }) {
+			uids = append(uids, uid)
+		}
+	}
 	for uid := range t.Pools() {
 		if !slices.Contains(uids, uid) {
 			uids = append(uids, uid)
 		}
 	}
-	records, _ := t.Cache.Blocks(datastore.Selector{Node: t.Node})
-	for _, b := range records {
+	for _, b := range now.Cluster.OwnBlocks {
 		if !slices.Contains(uids, b.Pool) {
 			uids = append(uids, b.Pool)
 		}
@@ -307,12 +270,11 @@ func (t *Task) poolsToSync(ctx context.Context) []string {
 }
 
 // syncPool syncs a pool if something has changed or it is time. It returns when it will be.
-func (t *Task) syncPool(ctx context.Context, uid string, onNode block.PoolOnNode, last map[string]synced) (time.Duration, error) {
-	pool := t.Pools()[uid]
+func (t *Task) syncPool(ctx context.Context, snapshot *state.Snapshot, uid string, last map[string]synced) (time.Duration, error) {
+	pool, onNode := t.Pools()[uid], snapshot.Ledger.Pools[uid]
 	now := synced{pool: pool.Pool}
 	now.ledgerBlocks, now.unused, now.spares = onNode.Blocks, onNode.Usage.Unused, pool.WantedSpares(time.Now(), onNode.Usage)
-	records, _ := t.Cache.Blocks(datastore.Selector{Node: t.Node})
-	for _, b := range records {
+	for _, b := range snapshot.Cluster.OwnBlocks {
 		if b.Pool == uid {
 			now.records = append(now.records, b)
 		}

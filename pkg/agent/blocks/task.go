@@ -27,6 +27,7 @@ import (
 	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/ipam/ledger"
 	"github.com/underlay-cni/underlay/pkg/agent/event"
+	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/fault"
 )
 
@@ -43,8 +44,6 @@ const (
 	// claimPatience is how long after the loss of the datastore, or the start, an ADD still waits for it. nerdctl starts one container after
 	// the other, so each would wait.
 	claimPatience = 30 * time.Second
-	// readyTimeout is when the agent counts as started without the datastore: what starts after it must not wait for other nodes.
-	readyTimeout = 10 * time.Second
 	// claimInterval is the pause between the attempts of a claim that fails temporarily.
 	claimInterval = 200 * time.Millisecond
 )
@@ -52,8 +51,8 @@ const (
 // Config of a Task. The first six fields are required.
 type Config struct {
 	Backend datastore.Backend
-	// Cache of the Backend, which Run updates.
-	Cache  *datastore.Cache
+	// State has what the Backend says, for claims and for the session, which outlast a Sync.
+	State  *state.Store
 	Ledger *ledger.Ledger
 	Node   datastore.NodeID
 	// StateFile is the path of node.json.
@@ -61,16 +60,12 @@ type Config struct {
 	Log       *slog.Logger
 	// Hostname is a label of the node for people.
 	Hostname string
-	// Changed has a value after changes of the ledger. It may be nil: then changes are found within seconds.
-	Changed <-chan struct{}
 	// Notify is called for each event of a block; for a Conflict once.
 	Notify func(block.EventType, datastore.BlockSpec)
 	// Registry takes the metrics; nil for none.
 	Registry prometheus.Registerer
 	// Leader is nil if another process leads.
 	Leader *Leader
-	// ShutsDown reports whether the node shuts down. Then Run releases the unused blocks at its end. It may be nil.
-	ShutsDown func() bool
 }
 
 // Task makes this node a member of the cluster; see the package comment.
@@ -81,14 +76,16 @@ type Task struct {
 	manager   *block.Manager
 	file      *stateFile
 	wasMember atomic.Bool // node.json existed at the start, or this node has registered since
-	ready     chan struct{}
 	metrics   metrics
 
-	cacheChanged <-chan struct{} // for the loop that syncs blocks
-	wake         event.Broadcast
-	woken        <-chan struct{}
+	// wake has Sync called. synced wakes the goroutine of the session after a Sync; that one writes to the datastore.
+	wake    func()
+	synced  event.Trigger
+	running sync.WaitGroup
+	// written are the pools that the ledger has.
+	written ledgerPools
 
-	// known are the UIDs of the last pools by name, and noClaimsBefore is for block.Pool, by UID. Only followPools uses them.
+	// known are the UIDs of the last pools by name, and noClaimsBefore is for block.Pool, by UID. Only setPools uses them.
 	known          map[string]string
 	noClaimsBefore map[string]time.Time
 	// session of this node, which connect opens.
@@ -110,7 +107,7 @@ var errConnecting = errors.New("the agent has just started")
 func New(c Config) (*Task, error) {
 	t := &Task{
 		Config: c, Client: datastore.Client{Backend: c.Backend}, file: &stateFile{path: c.StateFile, errs: event.ErrorLog{Log: c.Log}},
-		ready: make(chan struct{}), metrics: newMetrics(c.Registry), err: errConnecting, errSince: time.Now(),
+		synced: event.NewTrigger(), wake: func() {}, metrics: newMetrics(c.Registry), err: errConnecting, errSince: time.Now(),
 		known: make(map[string]string), noClaimsBefore: make(map[string]time.Time),
 		node: datastore.NodeSpec{Hostname: c.Hostname}, conflicts: make(map[string]time.Time),
 		claimErrs: event.ErrorLog{Log: c.Log},
@@ -135,18 +132,46 @@ func New(c Config) (*Task, error) {
 	for _, p := range t.file.want.Pools {
 		t.known[p.Name] = p.UID
 	}
-	own := datastore.Selector{Node: c.Node}
 	t.manager, err = block.New(block.Config{Ledger: c.Ledger, Datastore: t.Client, Node: c.Node, Pools: t.Pools, Store: t.file, Notify: t.notify,
-		Cached: func() ([]datastore.Block, bool) { return t.Cache.Blocks(own) }})
-	t.cacheChanged, t.woken = t.Cache.Subscribe(), t.wake.Subscribe()
-	t.Cache.SelectBlocks("blocks", own)
+		Cached: func() ([]datastore.Block, bool) { own := t.cluster().OwnBlocks; return own, own != nil }})
 	return t, err
 }
 
-func (t *Task) String() string { return "blocks" }
+// Schedule implements state.Task.
+func (t *Task) Schedule() state.Schedule {
+	return state.Schedule{Name: "blocks", Failure: "cannot write the cluster pools to the ledger", MinInterval: 5 * time.Millisecond,
+		On: state.Pools | state.Nodes | state.OwnBlocks | state.LedgerBlocks | state.RoutingResult | state.SegmentsResult}
+}
 
-// Ready is closed when this node has registered, or has failed to for a while.
-func (t *Task) Ready() <-chan struct{} { return t.ready }
+// Sync implements state.Task. It gives the ledger the pools. The goroutine of the session does the rest, since that ends
+// with the session.
+func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status, err error) {
+	if now.Cluster.Synced && now.Changed.Has(state.Pools) || t.written.ledger != now.Ledger.ID && t.Pools() != nil {
+		err = t.setPools(ctx, now)
+	}
+	t.mu.Lock()
+	if now.Routing != nil && now.Routing.Addresses != nil {
+		t.node.Addresses = now.Routing.Addresses
+	}
+	if now.Segments != nil {
+		t.node.Segments = now.Segments.VTEPs
+	}
+	away := t.err
+	t.mu.Unlock()
+	t.synced.Notify()
+	out.Membership, out.Pending = &state.Membership{}, away != nil
+	if away != nil {
+		out.Membership.Reason = away.Error()
+	}
+	if away != nil && !errors.Is(away, errConnecting) {
+		out.Problem("NotConnected", "not connected to the datastore; the node goes on with the blocks that it has: "+away.Error(),
+			`check the datastore, and "datastore" in underlayd.json`)
+	}
+	return out, err
+}
+
+// cluster returns what the datastore said last.
+func (t *Task) cluster() state.Cluster { return t.State.Snapshot().Cluster }
 
 // Pools that are in use, by UID.
 func (t *Task) Pools() map[string]block.Pool {
@@ -162,90 +187,76 @@ func (t *Task) Err() error {
 	return t.err
 }
 
-// SetAddresses sets the addresses at which peers reach this node, the preferred one first.
-func (t *Task) SetAddresses(addresses []netip.Addr) {
-	t.mu.Lock()
-	t.node.Addresses = addresses
-	t.mu.Unlock()
-	t.wake.Notify()
+// Start implements state.Starter: it keeps this node registered.
+func (t *Task) Start(ctx context.Context, wake func()) error {
+	t.wake = wake
+	t.running.Go(func() { t.stayConnected(ctx) })
+	return nil
 }
 
-// SetSegments sets the segments that this node has attachments in.
-func (t *Task) SetSegments(segments []datastore.VTEP) {
-	t.mu.Lock()
-	t.node.Segments = segments
-	t.mu.Unlock()
-	t.wake.Notify()
-}
-
-// Run follows the datastore and keeps this node registered until ctx ends.
-func (t *Task) Run(ctx context.Context) error {
-	ready := sync.OnceFunc(func() { close(t.ready) })
-	late := time.AfterFunc(readyTimeout, ready)
-	defer late.Stop()
-	group, ctx := errgroup.WithContext(ctx)
-	group.Go(func() error { _ = t.Cache.Run(ctx); return nil })
-	group.Go(func() error { t.followPools(ctx); return nil })
-	group.Go(func() error {
-		var twinSince time.Time // zero if the last error was another one, or none
-		for delay := minDelay; ctx.Err() == nil; delay = min(2*delay, maxDelay) {
-			began := time.Now()
-			err := t.connect(ctx, ready)
-			if ctx.Err() != nil {
-				break
-			}
-			twin := errors.Is(err, datastore.ErrSessionExists)
-			if !twin {
-				twinSince = time.Time{}
-			} else if twinSince.IsZero() {
-				twinSince = time.Now()
-			}
-			// After a reboot, the session of the former agent ends within sessionTTL.
-			if time.Since(began) > maxDelay || twin {
-				delay = minDelay
-			}
-			wait := time.After(delay/2 + rand.N(delay))
-			if twin && time.Since(twinSince) > twinTimeout {
-				err, wait = fmt.Errorf("%w; this has not passed, so underlayd does not connect until it is restarted", err), nil
-			}
-			if before := t.setErr(err); before == nil || before.Error() != err.Error() {
-				t.Log.Warn("not connected to the datastore; the node goes on with the blocks that it has", "err", err)
-			}
-			select {
-			case <-ctx.Done():
-			case <-wait:
-			}
-		}
-		if t.session != nil {
-			if t.ShutsDown != nil && t.ShutsDown() {
-				leaving, cancel := context.WithTimeout(context.WithoutCancel(ctx), leaveTimeout)
-				defer cancel()
-				if err := t.manager.Leave(leaving); err != nil {
-					t.Log.Warn("not all unused blocks of this node are released", "err", err)
-				}
-			}
-			closing, cancel := context.WithTimeout(context.WithoutCancel(ctx), minDelay)
-			defer cancel()
-			_ = t.session.Close(closing) // else it expires
-		}
+// Stop implements state.Stopper. A node that shuts down releases its unused blocks.
+func (t *Task) Stop(ctx context.Context) error {
+	t.running.Wait()
+	if t.session == nil {
 		return nil
-	})
-	return group.Wait()
+	}
+	if node := t.State.Snapshot().Node; node != nil && node.ShutsDown {
+		leaving, cancel := context.WithTimeout(ctx, leaveTimeout)
+		defer cancel()
+		if err := t.manager.Leave(leaving); err != nil {
+			t.Log.Warn("not all unused blocks of this node are released", "err", err)
+		}
+	}
+	closing, cancel := context.WithTimeout(ctx, minDelay)
+	defer cancel()
+	_ = t.session.Close(closing) // else it expires
+	return nil
 }
 
-func (t *Task) setErr(err error) (before error) {
+// stayConnected connects again and again until ctx ends.
+func (t *Task) stayConnected(ctx context.Context) {
+	var twinSince time.Time // zero if the last error was another one, or none
+	for delay := minDelay; ctx.Err() == nil; delay = min(2*delay, maxDelay) {
+		began := time.Now()
+		err := t.connect(ctx)
+		if ctx.Err() != nil {
+			return
+		}
+		twin := errors.Is(err, datastore.ErrSessionExists)
+		if !twin {
+			twinSince = time.Time{}
+		} else if twinSince.IsZero() {
+			twinSince = time.Now()
+		}
+		// After a reboot, the session of the former agent ends within sessionTTL.
+		if time.Since(began) > maxDelay || twin {
+			delay = minDelay
+		}
+		wait := time.After(delay/2 + rand.N(delay))
+		if twin && time.Since(twinSince) > twinTimeout {
+			err, wait = fmt.Errorf("%w; this has not passed, so underlayd does not connect until it is restarted", err), nil
+		}
+		t.setErr(err)
+		select {
+		case <-ctx.Done():
+		case <-wait:
+		}
+	}
+}
+
+func (t *Task) setErr(err error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	before, t.err = t.err, err
-	if before == nil || err == nil {
+	if t.err == nil || err == nil {
 		t.errSince = time.Now()
 	}
-	return before
+	t.err = err
+	t.wake()
 }
 
 // connect registers this node and keeps its blocks, until the session ends or something fails. Then the session stays open for the next
 // call: if the record of this node was deleted, the leader releases the blocks as soon as there is no session.
-func (t *Task) connect(ctx context.Context, connected func()) error {
+func (t *Task) connect(ctx context.Context) error {
 	boot, err := fault.Boot()
 	if err != nil {
 		return err
@@ -278,11 +289,10 @@ func (t *Task) connect(ctx context.Context, connected func()) error {
 			return err
 		}
 		t.setErr(nil)
-		connected()
 		t.Log.Info("connected to the datastore", "node", t.Node)
 		if t.Leader != nil {
 			group.Go(func() error {
-				return t.Leader.lead(ctx, holder, func() time.Duration { return electionInterval + electionPerNode*time.Duration(len(t.Cache.Nodes())) })
+				return t.Leader.lead(ctx, holder, func() time.Duration { return electionInterval + electionPerNode*time.Duration(len(t.cluster().Nodes)) })
 			})
 		}
 		return t.syncBlocks(ctx, r)
@@ -367,7 +377,7 @@ func (t *Task) claim(ctx context.Context, q client.Claim) error {
 // allocate.
 func (t *Task) checkRequested(p block.Pool, requested []netip.Addr) error {
 	for _, a := range requested {
-		for _, n := range t.Cache.Nodes() {
+		for _, n := range t.cluster().Nodes {
 			if p.Tenant == "" && slices.Contains(n.Addresses, a) {
 				return ipam.FieldErrorf("ips", "%s is an address of node %q", a, n.Name)
 			}
@@ -376,7 +386,7 @@ func (t *Task) checkRequested(p block.Pool, requested []netip.Addr) error {
 			continue
 		}
 		b := datastore.Block{BlockSpec: datastore.BlockSpec{Pool: p.UID, CIDR: p.BlockOf(a), Node: t.Node}}
-		for other := range datastore.CheckBlocks(t.Cache.Pools(), []datastore.Block{b}) {
+		for other := range datastore.CheckBlocks(t.cluster().Pools, []datastore.Block{b}) {
 			return ipam.FieldErrorf("ips", "%s is in a range of pool %q", a, other)
 		}
 	}

@@ -15,7 +15,6 @@ import (
 
 	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/datastore"
-	"github.com/underlay-cni/underlay/pkg/agent/blocks"
 )
 
 // DefaultFile may be missing: the defaults are for a host without a datastore.
@@ -136,7 +135,7 @@ func (c *Config) setNode(configured string) (err error) {
 		// The agent's pod has the name of its Node in the environment. Otherwise it is the hostname, as the kubelet writes it.
 		c.Node = datastore.NodeID(cmp.Or(os.Getenv("NODE_NAME"), strings.ToLower(c.Hostname)))
 	default:
-		c.Node, err = blocks.HostID()
+		c.Node, err = HostID()
 	}
 	return err
 }

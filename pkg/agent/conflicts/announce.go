@@ -43,8 +43,8 @@ func (t *Task) watchFailovers(ctx context.Context) error {
 // announceOn announces the addresses of all containers on an interface, or on any if index is 0. Guarded containers also report their
 // multicast groups again, for switches that snoop. The kernel has other containers do so.
 func (t *Task) announceOn(ctx context.Context, h *rtnl.Handle, index int) error {
-	all, err := t.Ledger.Attachments(ctx, "")
-	errs := []error{err}
+	all := t.State.Snapshot().Ledger.Attachments
+	var errs []error
 	if slices.ContainsFunc(all, func(a ipam.AttachmentRecord) bool { return a.Shared.Guard }) {
 		if err := t.syncGuard(ctx, h); err != nil {
 			errs = append(errs, fmt.Errorf("containers of ipvlan with guard may send with the old MAC of the parent: %w", err))

@@ -21,20 +21,19 @@ import (
 	"net"
 	"net/netip"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"golang.org/x/sync/errgroup"
 
 	"github.com/underlay-cni/underlay/ipam"
-	"github.com/underlay-cni/underlay/ipam/client"
 	"github.com/underlay-cni/underlay/ipam/ledger"
 	"github.com/underlay-cni/underlay/pkg/acd"
 	"github.com/underlay-cni/underlay/pkg/agent/api"
 	"github.com/underlay-cni/underlay/pkg/agent/event"
+	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/link"
-	"github.com/underlay-cni/underlay/pkg/reconciler"
 	"github.com/underlay-cni/underlay/pkg/rtnl"
 )
 
@@ -67,18 +66,18 @@ const (
 
 // Config of a Task. All fields are required.
 type Config struct {
-	Ledger *client.Client
-	Log    *slog.Logger
-	Events *event.Log
-	// Changed has a value after changes of the ledger.
-	Changed  <-chan struct{}
+	// State has the attachments at the moment of a failover or an announcement.
+	State    *state.Store
+	Ledger   *ledger.Ledger
+	Log      *slog.Logger
+	Events   *event.Log
 	Registry prometheus.Registerer
 }
 
 // Task finds address conflicts; see the package comment.
 type Task struct {
 	Config
-	ready     chan struct{}
+	watching  sync.WaitGroup
 	probes    prometheus.Counter
 	conflicts *prometheus.CounterVec
 
@@ -91,10 +90,6 @@ type Task struct {
 	// failoverMissed: the notification of a failover may be lost. announcedAll is when all addresses were last announced for that.
 	failoverMissed atomic.Bool
 	announcedAll   time.Time
-
-	// attachments were read at attachmentsAt. Only listen uses them.
-	attachments   []ipam.AttachmentRecord
-	attachmentsAt time.Time
 }
 
 // source is a pool, by ID, and an interface that its addresses are used on.
@@ -110,7 +105,7 @@ type probe struct {
 
 // New makes a Task.
 func New(c Config) *Task {
-	t := &Task{Config: c, ready: make(chan struct{}), probed: map[source]probe{}, proxies: map[proxy]time.Time{}, errs: event.ErrorLog{Log: c.Log}, checked: time.Now(),
+	t := &Task{Config: c, probed: map[source]probe{}, proxies: map[proxy]time.Time{}, errs: event.ErrorLog{Log: c.Log}, checked: time.Now(),
 		probes: prometheus.NewCounter(prometheus.CounterOpts{Name: "underlay_acd_probes_total", Help: "Addresses that the agent has probed."}),
 		conflicts: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "underlay_acd_conflicts_total", Help: `Addresses in use by other machines: found before an ADD ("pre"), or after it ("running").`,
@@ -122,39 +117,39 @@ func New(c Config) *Task {
 	return t
 }
 
-func (t *Task) String() string { return "address conflicts" }
-
-// Ready is closed at once.
-func (t *Task) Ready() <-chan struct{} { return t.ready }
-
-// Run probes and listens until ctx ends.
-func (t *Task) Run(ctx context.Context) error {
-	close(t.ready)
-	watch := func(ctx context.Context) error {
-		group, ctx := errgroup.WithContext(ctx)
-		group.Go(func() error { return t.listen(ctx) })
-		group.Go(func() error { return t.watchFailovers(ctx) })
-		return group.Wait()
-	}
-	return reconciler.Loop{Trigger: t.Changed, MinInterval: minInterval, Watch: watch, Sync: func(ctx context.Context) time.Duration {
-		t.sync(ctx)
-		return maxInterval
-	}}.Run(ctx)
+// Schedule implements state.Task.
+func (t *Task) Schedule() state.Schedule {
+	return state.Schedule{Name: "address conflicts", Failure: "cannot probe addresses", On: state.Attachments, MinInterval: minInterval}
 }
 
-// sync probes the next addresses of the pools in use, and those of new attachments. It probes and announces the addresses of an attachment
-// again at the age repeatAfter.
-func (t *Task) sync(ctx context.Context) {
-	all, err := t.Ledger.Attachments(ctx, "")
-	if err != nil {
-		return // other tasks log that
+// Start implements state.Starter: it listens for announcements and failovers.
+func (t *Task) Start(ctx context.Context, _ func()) error {
+	for failure, watch := range map[string]func(context.Context) error{
+		"cannot listen for machines that announce addresses of containers": t.listen,
+		"cannot watch bonds for failovers":                                 t.watchFailovers,
+	} {
+		t.watching.Go(func() {
+			event.Retry(ctx, t.Log, failure, func(ctx context.Context, _ func()) error { return watch(ctx) })
+		})
 	}
+	return nil
+}
+
+// Stop implements state.Stopper.
+func (t *Task) Stop(context.Context) error {
+	t.watching.Wait()
+	return nil
+}
+
+// Sync implements state.Task. It probes the next addresses of the pools in use, and those of new attachments. It probes and announces the
+// addresses of an attachment again at the age repeatAfter.
+func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (state.Status, error) {
 	h, err := rtnl.Open()
 	if err != nil {
-		return
+		return state.Status{}, err
 	}
 	defer h.Close()
-	sources, toProbe, toAnnounce := t.selectAttachments(h, all)
+	sources, toProbe, toAnnounce := t.selectAttachments(h, now.Ledger.Attachments)
 	maps.DeleteFunc(t.probed, func(s source, _ probe) bool { return sources[s] == nil })
 	for s, used := range sources {
 		t.probeNext(ctx, s, used)
@@ -171,6 +166,7 @@ func (t *Task) sync(ctx context.Context) {
 		t.announcedAll = time.Now()
 		t.errs.Warn("cannot announce the addresses of all containers", t.announceOn(ctx, h, 0))
 	}
+	return state.Status{Again: maxInterval}, nil
 }
 
 // selectAttachments returns the pools in use, each with the addresses of one attachment, and the attachments to probe, by their interface, and
@@ -386,46 +382,28 @@ func (t *Task) listen(ctx context.Context) error {
 		return err
 	}
 	defer h.Close()
-	next, errs := make(map[announcement]time.Time), event.ErrorLog{Log: t.Log}
-	for ctx.Err() == nil {
-		err := acd.WatchClaims(ctx, func(index int, addr netip.Addr, mac net.HardwareAddr) {
-			c := announcement{index, addr, mac.String()}
-			if time.Now().Before(next[c]) {
-				return
-			}
-			if len(next) >= maxAnnouncements {
-				maps.DeleteFunc(next, func(_ announcement, at time.Time) bool { return time.Now().After(at) })
-			}
-			if len(next) >= maxAnnouncements {
-				return // a machine invents them
-			}
-			next[c] = time.Now().Add(checkInterval) // a container may have the address by then
-			if t.reportAnnouncement(ctx, h, c) {
-				next[c] = time.Now().Add(reportInterval)
-			}
-		})
-		if ctx.Err() == nil {
-			errs.Warn("cannot listen for machines that announce addresses of containers", err)
+	next := make(map[announcement]time.Time)
+	return acd.WatchClaims(ctx, func(index int, addr netip.Addr, mac net.HardwareAddr) {
+		c := announcement{index, addr, mac.String()}
+		if time.Now().Before(next[c]) {
+			return
 		}
-		select {
-		case <-ctx.Done():
-		case <-time.After(maxInterval):
+		if len(next) >= maxAnnouncements {
+			maps.DeleteFunc(next, func(_ announcement, at time.Time) bool { return time.Now().After(at) })
 		}
-	}
-	return nil
+		if len(next) >= maxAnnouncements {
+			return // a machine invents them
+		}
+		next[c] = time.Now().Add(checkInterval) // a container may have the address by then
+		if t.reportAnnouncement(ctx, h, c) {
+			next[c] = time.Now().Add(reportInterval)
+		}
+	})
 }
 
 // reportAnnouncement reports an announcement if a container on the same interface has the address.
 func (t *Task) reportAnnouncement(ctx context.Context, h *rtnl.Handle, c announcement) (reported bool) {
-	// Each machine of the network may announce itself, and reading the ledger delays ADDs.
-	if time.Since(t.attachmentsAt) >= minInterval {
-		all, err := t.Ledger.Attachments(ctx, "")
-		if err != nil {
-			return false
-		}
-		t.attachments, t.attachmentsAt = all, time.Now()
-	}
-	for _, a := range t.attachments {
+	for _, a := range t.State.Snapshot().Ledger.Attachments {
 		if !slices.Contains(a.Addresses, c.addr) || a.MAC == "" || a.MAC == c.mac {
 			continue
 		}

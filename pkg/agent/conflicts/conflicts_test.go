@@ -18,6 +18,8 @@ import (
 	"github.com/underlay-cni/underlay/ipam/client"
 	"github.com/underlay-cni/underlay/ipam/ledger"
 	"github.com/underlay-cni/underlay/pkg/agent/event"
+	"github.com/underlay-cni/underlay/pkg/agent/state"
+	"github.com/underlay-cni/underlay/pkg/agent/state/statetest"
 	"github.com/underlay-cni/underlay/pkg/guard"
 	"github.com/underlay-cni/underlay/pkg/netns"
 	"github.com/underlay-cni/underlay/pkg/rtnl"
@@ -47,10 +49,10 @@ func newNetwork(t *testing.T) *network {
 	dir := t.TempDir()
 	l := client.New(filepath.Join(dir, "run"), dir)
 	log, reg := slog.New(slog.NewTextHandler(t.Output(), nil)), prometheus.NewRegistry()
-	n := &network{T: t, host: testutil.NewNetns(t), other: testutil.NewNetns(t), ledger: l, pool: `{"subnet":"192.0.2.0/24"}`,
-		task: New(Config{Ledger: l, Log: log, Events: event.NewLog(log, reg), Registry: reg})}
+	n := &network{T: t, host: testutil.NewNetns(t), other: testutil.NewNetns(t), ledger: l, pool: `{"subnet":"192.0.2.0/24"}`}
 	l.Ledger = ledger.New(ledger.Options{RunDir: l.RunDir(), AuditLog: filepath.Join(dir, "audit.jsonl"), Now: func() time.Time { return time.Now().Add(-n.age) },
 		Discover: func() ([]ipam.DiscoveredAttachment, error) { return nil, nil }})
+	n.task = New(Config{State: statetest.New(t, state.Config{Ledger: l.Ledger, Netns: n.host}), Ledger: l.Ledger, Log: log, Events: event.NewLog(log, reg), Registry: reg})
 	testutil.Batch(t, n.host, "ip", fmt.Sprintf("link add eth1 type veth peer name eth0 address %s netns /proc/%d/fd/%d\nlink set eth1 up", otherMAC, os.Getpid(), n.other.Fd()))
 	testutil.Batch(t, n.other, "ip", "link set eth0 up")
 	testutil.Eventually(t, "the link", func() bool {
@@ -98,13 +100,14 @@ func (n *network) attach(id string, ns ipam.Netns, shared ipam.SharedResources) 
 	if err != nil {
 		n.Fatal(err)
 	}
+	statetest.Read(n, n.task.State)
 	return a.Record
 }
 
 // sync probes once and returns the quarantined addresses and the events.
 func (n *network) sync() (out []string) {
 	n.Helper()
-	if err := n.host.Do(func() error { n.task.sync(n.Context()); return nil }); err != nil {
+	if err := n.host.Do(func() error { _, err := n.task.Sync(n.Context(), n.task.State.Snapshot()); return err }); err != nil {
 		n.Fatal(err)
 	}
 	all, err := n.ledger.Addresses(n.Context())

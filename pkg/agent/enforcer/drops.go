@@ -1,7 +1,6 @@
 package enforcer
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"maps"
@@ -10,9 +9,8 @@ import (
 
 	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/pkg/agent/api"
+	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/guard"
-	"github.com/underlay-cni/underlay/pkg/link"
-	"github.com/underlay-cni/underlay/pkg/rtnl"
 )
 
 // eventInterval is the shortest time between two events about packets of a container.
@@ -43,7 +41,7 @@ func (t *Task) reportProblems(g *guard.Guard) error {
 
 // countDrops adds new drops to the metrics. It reports containers that try to impersonate another machine, and those that lose packets which
 // are allowed.
-func (t *Task) countDrops(ctx context.Context, g *guard.Guard, h *rtnl.Handle) error {
+func (t *Task) countDrops(now *state.Snapshot, g *guard.Guard) error {
 	drops, err := g.Drops()
 	if err != nil {
 		return err
@@ -51,7 +49,6 @@ func (t *Task) countDrops(ctx context.Context, g *guard.Guard, h *rtnl.Handle) e
 	first := t.counted == nil // finds drops of any age
 	counted := make(map[dropKey]uint64, len(drops))
 	maps.DeleteFunc(t.reported, func(_ eventKey, at time.Time) bool { return time.Since(at) >= eventInterval })
-	var errs []error
 	for _, d := range drops {
 		key := dropKey{d.Index, d.Reason.Name}
 		before := t.counted[key]
@@ -67,28 +64,22 @@ func (t *Task) countDrops(ctx context.Context, g *guard.Guard, h *rtnl.Handle) e
 		if !d.Reason.Spoofed && !d.Reason.Overload || d.Count == before || first || !t.reported[event].IsZero() {
 			continue
 		}
-		a, found, err := t.attachmentOf(ctx, h, d.Index)
-		errs = append(errs, err)
-		if found {
+		if a, found := attachmentOf(now, d.Index); found {
 			t.reported[event] = time.Now()
 			t.Events.Add(api.Event{Kind: event.kind, Network: a.Attachment.Network, Container: a.Attachment.ContainerID, IfName: a.Attachment.IfName,
 				Message: fmt.Sprintf("%s (%s): %s; see: underlayctl guard show %s", text, d.Reason.Name, d.Reason.Advice, a.Attachment.ContainerID)})
 		}
 	}
 	t.counted = counted
-	return errors.Join(errs...)
+	return nil
 }
 
-func (t *Task) attachmentOf(ctx context.Context, h *rtnl.Handle, index int) (r ipam.AttachmentRecord, found bool, err error) {
-	end, err := h.LinkByIndex(index)
-	if err != nil {
-		return r, false, nil // deleted since
-	}
-	all, err := t.Ledger.Attachments(ctx, "")
-	for _, r := range all {
-		if link.HostVethName(r.Attachment.String()) == end.Name {
-			return r, true, nil
+// attachmentOf returns the attachment with a host end, unless that was deleted.
+func attachmentOf(now *state.Snapshot, index int) (_ ipam.AttachmentRecord, found bool) {
+	for _, a := range now.Ledger.Attachments {
+		if end, ok := now.Host.HostEnd(a.Attachment); ok && end.Index == index {
+			return a, true
 		}
 	}
-	return r, false, err
+	return ipam.AttachmentRecord{}, false
 }

@@ -10,10 +10,11 @@ import (
 	"k8s.io/apimachinery/pkg/types"
 
 	"github.com/underlay-cni/underlay/ipam"
+	"github.com/underlay-cni/underlay/ipam/client"
 	"github.com/underlay-cni/underlay/pkg/agent/api"
 	"github.com/underlay-cni/underlay/pkg/agent/policy"
+	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/guard"
-	"github.com/underlay-cni/underlay/pkg/link"
 	"github.com/underlay-cni/underlay/pkg/rtnl"
 )
 
@@ -74,9 +75,9 @@ func (n *network) setAddresses() {
 func group(attachments []ipam.AttachmentRecord, indexes []int, pods []types.NamespacedName) map[string]*network {
 	out, first := make(map[string]*network), newAddressBook()
 	for i, a := range attachments {
-		key, primary := a.Attachment.Network, a.Attachment.IfName == api.PrimaryInterface
+		key, primary := a.Attachment.Network, a.Attachment.IfName == client.PrimaryInterface
 		if primary {
-			key += " " + api.PrimaryInterface
+			key += " " + client.PrimaryInterface
 		}
 		n := out[key]
 		if n == nil {
@@ -99,36 +100,28 @@ func group(attachments []ipam.AttachmentRecord, indexes []int, pods []types.Name
 
 // attachments returns those of this node, and for each the index of its guarded host end; 0 if it has none. The ledger has no addresses
 // of other IPAM plugins; they are added as guard knows them.
-func (t *Task) attachments(ctx context.Context, h *rtnl.Handle, loaded bool) (all []ipam.AttachmentRecord, indexes []int, err error) {
-	all, err = t.Ledger.Attachments(ctx, "")
-	indexes = make([]int, len(all))
-	if err != nil || !loaded {
-		return all, indexes, err
-	}
-	links, err := h.Links()
-	if err != nil {
-		return nil, nil, err
-	}
-	ends := make(map[string]int)
-	for _, l := range links {
-		if l.Kind == "veth" {
-			ends[l.Name] = l.Index
-		}
+func (t *Task) attachments(ctx context.Context, now *state.Snapshot, h *rtnl.Handle, loaded bool) (all []ipam.AttachmentRecord, indexes []int, err error) {
+	all, indexes = slices.Clone(now.Ledger.Attachments), make([]int, len(now.Ledger.Attachments))
+	if !loaded {
+		return all, indexes, nil
 	}
 	var incomplete []int
 	for i, a := range all {
-		end := ends[link.HostVethName(a.Attachment.String())]
-		if end == 0 {
+		end, exists := now.Host.HostEnd(a.Attachment)
+		if !exists {
 			continue
 		}
-		program, _, err := h.FilterProgram(end, false)
-		if err != nil {
-			return nil, nil, err
+		if !t.guarded[end.Index] {
+			program, _, err := h.FilterProgram(end.Index, false)
+			if err != nil {
+				return nil, nil, err
+			}
+			if program == 0 {
+				continue
+			}
+			t.guarded[end.Index] = true
 		}
-		if program == 0 {
-			continue
-		}
-		if indexes[i] = end; len(a.Addresses) == 0 {
+		if indexes[i] = end.Index; len(a.Addresses) == 0 {
 			incomplete = append(incomplete, i)
 		}
 	}

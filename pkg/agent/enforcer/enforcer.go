@@ -10,12 +10,8 @@ import (
 	"errors"
 	"log/slog"
 	"maps"
-	"net/netip"
 	"os"
-	"reflect"
 	"slices"
-	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -25,9 +21,9 @@ import (
 	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/client"
 	"github.com/underlay-cni/underlay/ipam/ledger"
-	"github.com/underlay-cni/underlay/pkg/agent/api"
 	"github.com/underlay-cni/underlay/pkg/agent/event"
 	"github.com/underlay-cni/underlay/pkg/agent/policy"
+	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/guard"
 	"github.com/underlay-cni/underlay/pkg/link"
 	"github.com/underlay-cni/underlay/pkg/netns"
@@ -38,14 +34,16 @@ import (
 // may still load old programs. Later, the agent takes them for newer ones.
 const upgradeTime = 2 * time.Minute
 
-// minInterval is the shortest time between two syncs, unless the ledger changes, and resyncInterval the longest. After an error that is
-// retryInterval.
-const minInterval, resyncInterval, retryInterval = 50 * time.Millisecond, 30 * time.Second, 2 * time.Second
+// minInterval is the shortest time between two syncs, unless an ADD waits.
+const minInterval = 50 * time.Millisecond
 
-// maxPause limits the pause after a long sync, and the time that a sync reads sockets: an ADD waits 5 seconds for its policies.
-const maxPause = time.Second
+// maxSeedTime limits the time that a sync reads sockets: an ADD waits 5 seconds for its policies.
+const maxSeedTime = time.Second
 
-// sourcesTimeout is how long after its start the agent waits for Sources before it replaces the rules of the last one.
+// stopTimeout is how long an agent that ends waits for the lock of the eBPF maps.
+const stopTimeout = 2 * time.Second
+
+// sourcesTimeout is how long after its start the agent waits for state.Cluster.VXLANSources before it replaces the rules of the last one.
 const sourcesTimeout = 10 * time.Second
 
 // Source has the network policies of a cluster or a host.
@@ -58,6 +56,8 @@ type Source interface {
 	Pods(context.Context, []ipam.AttachmentRecord) ([]types.NamespacedName, error)
 	// Input returns the policies of a network, also after an error of Pods. primary: it is the primary network of pods.
 	Input(network string, primary bool) (policy.Input, error)
+	// Unreported returns the attachments of the last call of Pods whose addresses the policies of other nodes lack.
+	Unreported() []ipam.AttachmentRecord
 	// Warn reports an invalid policy to its author. It does not block.
 	Warn(*policy.PolicyError)
 }
@@ -68,23 +68,17 @@ type Config struct {
 	// Watch begins to watch policies. With OnDemand it is called when the first container needs them, since it costs requests.
 	Watch    func(ctx context.Context, changed func()) (Source, error)
 	OnDemand bool
-	// Sources returns what policy.Input has under this name, and whether all are known; nil without a datastore. SourcesChanged has a value
-	// when they may have changed.
-	Sources        func() (sources map[netip.Addr][]netip.Addr, complete bool)
-	SourcesChanged <-chan struct{}
-	Log            *slog.Logger
+	Log      *slog.Logger
 	// Events and Registry take what the programs have dropped.
 	Events   *event.Log
 	Registry prometheus.Registerer
-	// Changed has a value after a change of the ledger.
-	Changed <-chan struct{}
 }
 
 // Task writes network policies to the eBPF maps; see the package comment.
 type Task struct {
 	Config
-	ready   chan struct{}
-	changed event.Trigger
+	host    *rtnl.Handle
+	wake    func()
 	source  Source
 	errors  event.ErrorLog
 	started time.Time
@@ -96,19 +90,18 @@ type Task struct {
 	compiler policy.Compiler
 	compiled map[string]bool // parts of which the compiler has numbers; false for those that the last tables do not have
 	open     []string        // networks without policies, as plugins know them
-	// written are the policies in the eBPF maps; nil if that is not known. compared is when the maps were last read.
-	written  *guard.Policies
-	compared time.Time
+	// written are the policies in the eBPF maps; nil if that is not known.
+	written *guard.Policies
 	// unguarded are the policies without effect that were reported, and still exist.
 	unguarded map[string]bool
-	isolated  atomic.Pointer[[]api.Isolation]
+	// result is that of the last policies that were written.
+	result state.Policies
+	// guarded has the host ends, by index, that were found to have the programs since the last resync.
+	guarded map[int]bool
 	// owners are the containers that have had the addresses of local pods. A pod may list its address beyond the DEL.
 	owners map[guard.NetworkPrefix]guard.Owner
-	// parentNames has the parents of guarded containers, with their indexes; 0 if one is missing. cleaned: the maps have no stale entries since the last
-	// guarded container ended. scanned is when the links of the host were last read.
-	parentNames atomic.Pointer[map[string]int]
-	cleaned     bool
-	scanned     time.Time
+	// hasParents: guarded containers are on parents. cleaned: the maps have no stale entries since the last guarded container ended.
+	hasParents, cleaned bool
 
 	dropped         *prometheus.CounterVec
 	flows, maxFlows prometheus.Gauge
@@ -119,7 +112,7 @@ type Task struct {
 
 // New makes a Task.
 func New(c Config) *Task {
-	t := &Task{Config: c, started: time.Now(), ready: make(chan struct{}), changed: event.NewTrigger(), errors: event.ErrorLog{Log: c.Log}, compiled: make(map[string]bool), reported: make(map[eventKey]time.Time),
+	t := &Task{Config: c, started: time.Now(), guarded: make(map[int]bool), errors: event.ErrorLog{Log: c.Log}, compiled: make(map[string]bool), reported: make(map[eventKey]time.Time),
 		dropped:  prometheus.NewCounterVec(prometheus.CounterOpts{Name: "underlay_guard_dropped_packets_total", Help: "Packets of guarded containers that were dropped, by reason."}, []string{"reason"}),
 		flows:    prometheus.NewGauge(prometheus.GaugeOpts{Name: "underlay_guard_flows", Help: "Flows of containers with network policies."}),
 		maxFlows: prometheus.NewGauge(prometheus.GaugeOpts{Name: "underlay_guard_flows_limit", Help: "Flows that the table of the host has room for."})}
@@ -127,138 +120,51 @@ func New(c Config) *Task {
 		t.dropped.WithLabelValues(reason.Name) // a rate needs its zero
 	}
 	c.Registry.MustRegister(t.dropped, t.flows, t.maxFlows)
-	t.isolated.Store(&[]api.Isolation{})
-	t.parentNames.Store(&map[string]int{})
 	return t
 }
 
-func (t *Task) String() string { return "enforcer" }
+// Schedule implements state.Task.
+func (t *Task) Schedule() state.Schedule {
+	const ofADD = state.Attachments | state.HostEnds | state.PluginStep
+	return state.Schedule{Name: "enforcer", Failure: "enforcer sync failed", MinInterval: minInterval,
+		On: ofADD | state.Interfaces | state.Sources, Awaited: ofADD}
+}
 
-// Ready is closed when new containers wait for their policies.
-func (t *Task) Ready() <-chan struct{} { return t.ready }
-
-// Isolations returns the interfaces that policies isolate.
-func (t *Task) Isolations() []api.Isolation { return *t.isolated.Load() }
-
-// Run syncs until ctx ends.
-func (t *Task) Run(ctx context.Context) (err error) {
+// Start implements state.Starter. From then on, new containers wait for their policies.
+func (t *Task) Start(ctx context.Context, wake func()) (err error) {
+	t.wake = wake
 	if !t.OnDemand {
 		if err := t.watch(ctx); err != nil {
 			return err
 		}
 	}
 	t.errors.Warn("cannot save which networks have policies", t.setOpenNetworks(nil))
-	close(t.ready)
-	h, err := rtnl.Open()
-	if err != nil {
-		return err
-	}
-	defer h.Close()
-	defer t.giveCarriers(ctx, h)
-	var watching sync.WaitGroup
-	watching.Go(func() { t.watchParents(ctx, h) })
-	defer watching.Wait()
-	watching.Go(func() { t.watchSources(ctx) })
-	defer time.AfterFunc(sourcesTimeout, t.changed.Notify).Stop()
-	for {
-		began, next := time.Now(), resyncInterval
-		if err := t.sync(ctx, h); ctx.Err() == nil {
-			if err != nil {
-				next = retryInterval
-			}
-			t.errors.Warn("enforcer sync failed", err)
-		}
-		if t.wait(ctx, time.Since(began), next); ctx.Err() != nil {
-			return nil
-		}
-	}
+	t.host, err = rtnl.Open()
+	return err
 }
 
-// wait waits for the next sync. took is how long the last one did. A change of the ledger does not wait for minInterval, since an ADD waits
-// for the policies of its container, unless the host has no guarded ones.
-func (t *Task) wait(ctx context.Context, took, next time.Duration) {
-	changed := t.Changed
-	if t.cleaned {
-		changed = nil
+// Stop implements state.Stopper. It gives all containers their carrier: nobody would do so when their parent has one again.
+func (t *Task) Stop(ctx context.Context) error {
+	defer t.host.Close()
+	if !t.hasParents {
+		return nil
 	}
-	select {
-	case <-ctx.Done():
-		return
-	case <-time.After(min(2*took, maxPause)):
-	}
-	select {
-	case <-ctx.Done():
-		return
-	case <-changed:
-		return
-	case <-time.After(max(minInterval, 2*took) - min(2*took, maxPause)):
-	}
-	select {
-	case <-ctx.Done():
-	case <-t.Changed:
-	case <-t.changed:
-	case <-time.After(next):
-	}
-}
-
-// giveCarriers gives all containers their carrier when the agent ends: nobody would do so when their parent has one again.
-func (t *Task) giveCarriers(ctx context.Context, h *rtnl.Handle) {
-	if len(*t.parentNames.Load()) == 0 {
-		return
-	}
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), retryInterval)
+	ctx, cancel := context.WithTimeout(ctx, stopTimeout)
 	defer cancel()
 	g, err := guard.Open(ctx, t.Ledger.RunDir())
 	if err == nil {
 		defer g.Close()
-		err = g.GiveCarriers(h)
+		err = g.GiveCarriers(t.host)
 	}
 	if err != nil {
 		t.Log.Warn("containers whose parent has no carrier may stay without one", "err", err)
 	}
-}
-
-// watchParents triggers a sync when the parent of a guarded container has changed: its carrier, its addresses, or its MAC, as that of a bond
-// at a failover.
-func (t *Task) watchParents(ctx context.Context, h *rtnl.Handle) {
-	err := h.Watch(ctx, []int{unix.RTNLGRP_LINK, unix.RTNLGRP_IPV4_IFADDR, unix.RTNLGRP_IPV6_IFADDR}, func(m rtnl.Message) {
-		names := *t.parentNames.Load()
-		concerns := false
-		if m.Type == unix.RTM_NEWADDR || m.Type == unix.RTM_DELADDR {
-			addr := m.IfAddrmsg()
-			concerns = addr != nil && slices.Contains(slices.Collect(maps.Values(names)), int(addr.Index))
-		} else if l, err := m.Link(); err == nil {
-			_, concerns = names[l.Name]
-		}
-		if concerns {
-			t.changed.Notify()
-		}
-	}, t.changed.Notify)
-	if ctx.Err() == nil {
-		t.Log.Warn("cannot watch interfaces; changes of parents are found at the next resync", "err", err)
-	}
-}
-
-// watchSources triggers a sync when the sources have changed. Most changes of the datastore are others.
-func (t *Task) watchSources(ctx context.Context) {
-	var known map[netip.Addr][]netip.Addr
-	var wasComplete bool
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-t.SourcesChanged:
-		}
-		if sources, complete := t.Sources(); complete != wasComplete || !reflect.DeepEqual(sources, known) {
-			known, wasComplete = sources, complete
-			t.changed.Notify()
-		}
-	}
+	return nil
 }
 
 // watch begins to watch policies, and triggers a sync when all are known.
 func (t *Task) watch(ctx context.Context) error {
-	source, err := t.Watch(ctx, t.changed.Notify)
+	source, err := t.Watch(ctx, t.wake)
 	if err != nil {
 		return err
 	}
@@ -271,14 +177,33 @@ func (t *Task) watch(ctx context.Context) error {
 			case <-time.After(minInterval):
 			}
 		}
-		t.changed.Notify()
+		t.wake()
 	}()
 	return nil
 }
 
+// Sync implements state.Task.
+func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status, err error) {
+	if now.Changed.Has(state.Resync) { // compare with the kernel again
+		t.written = nil
+		clear(t.guarded)
+	}
+	err = t.sync(ctx, now, t.host)
+	out.Policies = new(t.result)
+	if t.awaitsSources(now) {
+		out.Again = max(time.Millisecond, sourcesTimeout-time.Since(t.started))
+	}
+	return out, err
+}
+
+// awaitsSources reports whether the rules of the last agent stay, because it is not known from which addresses nodes send over VXLAN.
+func (t *Task) awaitsSources(now *state.Snapshot) bool {
+	return now.Cluster.Configured && now.Cluster.VXLANSources == nil && time.Since(t.started) < sourcesTimeout
+}
+
 // sync goes on after errors, and joins them.
-func (t *Task) sync(ctx context.Context, h *rtnl.Handle) error {
-	loaded, err := t.maintain(ctx, h)
+func (t *Task) sync(ctx context.Context, now *state.Snapshot, h *rtnl.Handle) error {
+	loaded, err := t.maintain(ctx, now, h)
 	if t.source == nil && loaded {
 		if watchErr := t.watch(ctx); watchErr != nil {
 			return errors.Join(err, watchErr)
@@ -286,31 +211,27 @@ func (t *Task) sync(ctx context.Context, h *rtnl.Handle) error {
 	}
 	switch {
 	case t.source == nil, t.OnDemand && !loaded:
-		t.isolated.Store(&[]api.Isolation{})
+		t.result = state.Policies{}
 		return err
 	case !t.source.Synced():
 		return err
 	case !loaded && !t.source.Any():
-		t.isolated.Store(&[]api.Isolation{})
+		t.result = state.Policies{}
 		return errors.Join(err, t.setOpenNetworks(nil))
 	}
-	return errors.Join(err, t.enforce(ctx, h, loaded))
+	return errors.Join(err, t.enforce(ctx, now, h, loaded))
 }
 
 // maintain deletes what is left of deleted containers, and follows changes of parents. loaded is false if the host has no guarded containers.
-func (t *Task) maintain(ctx context.Context, h *rtnl.Handle) (loaded bool, err error) {
-	if t.cleaned && time.Since(t.scanned) < resyncInterval {
-		// InUse reads the filters of all veth pairs, also those of other CNI plugins.
-		all, err := t.Ledger.Attachments(ctx, "")
-		if err != nil || !slices.ContainsFunc(all, func(a ipam.AttachmentRecord) bool { return a.Shared.Guard }) {
-			return false, err
-		}
+func (t *Task) maintain(ctx context.Context, now *state.Snapshot, h *rtnl.Handle) (loaded bool, err error) {
+	// InUse reads the filters of all veth pairs, also those of other CNI plugins.
+	if t.cleaned && !now.Changed.Has(state.Resync) && !slices.ContainsFunc(now.Ledger.Attachments, isGuarded) {
+		return false, nil
 	}
-	t.scanned = time.Now()
-	inUse, err := guard.InUse(h)
+	inUse, err := guard.InUse(h, now.Host.AllLinks())
 	if err != nil || !inUse {
 		t.written = nil // the next maps may be others
-		t.parentNames.Store(&map[string]int{})
+		t.hasParents = false
 		t.flows.Set(0)
 		if err == nil && !t.cleaned {
 			err = t.deleteStaleEntries(ctx, h)
@@ -320,7 +241,7 @@ func (t *Task) maintain(ctx context.Context, h *rtnl.Handle) (loaded bool, err e
 		return false, err
 	}
 	t.cleaned = false
-	parents, parentsErr := t.parents(ctx, h) // before the lock, for which ADDs wait
+	parents := t.parents(now) // before the lock, for which ADDs wait
 	g, err := t.openGuard(ctx)
 	if errors.Is(err, guard.ErrNotLoaded) {
 		g, err = guard.Load(ctx, t.Ledger.RunDir())
@@ -331,11 +252,11 @@ func (t *Task) maintain(ctx context.Context, h *rtnl.Handle) (loaded bool, err e
 	defer g.Close()
 	t.upgraded = true
 	t.errors.Warn("containers may be able to change the links of this host", t.startFence(g))
-	errs := []error{parentsErr}
+	var errs []error
 	for index, parent := range parents {
 		errs = append(errs, g.SetParent(h, index, parent))
 	}
-	return true, errors.Join(append(errs, g.Follow(h), t.countDrops(ctx, g, h), t.reportProblems(g))...)
+	return true, errors.Join(append(errs, g.Follow(h, now.Host.AllLinks()), t.countDrops(now, g), t.reportProblems(g))...)
 }
 
 // openGuard opens the eBPF programs, and replaces those of the version before this agent.
@@ -360,17 +281,14 @@ func (t *Task) deleteStaleEntries(ctx context.Context, h *rtnl.Handle) error {
 	return g.Sync(h)
 }
 
+func isGuarded(a ipam.AttachmentRecord) bool { return a.Shared.Guard }
+
 // parents returns the current parent of each guarded container, by the index of the host end. It looks parents up by name, because a bond
 // has a new index after a restart of the host's network.
-func (t *Task) parents(ctx context.Context, h *rtnl.Handle) (map[int]rtnl.Link, error) {
-	all, err1 := t.Ledger.Attachments(ctx, "")
-	list, err2 := h.Links()
-	links := make(map[string]rtnl.Link, len(list))
-	for _, l := range list {
-		links[l.Name] = l
-	}
-	out, names := make(map[int]rtnl.Link), make(map[string]int)
-	for _, a := range all {
+func (t *Task) parents(now *state.Snapshot) map[int]rtnl.Link {
+	out := make(map[int]rtnl.Link)
+	t.hasParents = false
+	for _, a := range now.Ledger.Attachments {
 		if !a.Shared.Guard {
 			continue
 		}
@@ -378,14 +296,13 @@ func (t *Task) parents(ctx context.Context, h *rtnl.Handle) (map[int]rtnl.Link, 
 		if a.Shared.VLAN != 0 {
 			name = link.VLANName(name, a.Shared.VLAN)
 		}
-		parent, exists := links[name]
-		names[name] = parent.Index
-		if end, attached := links[link.HostVethName(a.Attachment.String())]; exists && attached {
+		t.hasParents = true
+		parent, exists := now.Host.LinkByName(name)
+		if end, attached := now.Host.HostEnd(a.Attachment); exists && attached {
 			out[end.Index] = parent
 		}
 	}
-	t.parentNames.Store(&names)
-	return out, errors.Join(err1, err2)
+	return out
 }
 
 // startFence keeps containers from changing the links of this host. An LSM program applies to the whole machine, so startFence does nothing
@@ -410,19 +327,16 @@ func (t *Task) startFence(g *guard.Guard) error {
 }
 
 // enforce writes the policies of all networks with containers on this node.
-func (t *Task) enforce(ctx context.Context, h *rtnl.Handle, loaded bool) error {
-	var sources map[netip.Addr][]netip.Addr
-	if t.Sources != nil {
-		var complete bool
-		if sources, complete = t.Sources(); !complete && time.Since(t.started) < sourcesTimeout {
-			return nil
-		}
+func (t *Task) enforce(ctx context.Context, now *state.Snapshot, h *rtnl.Handle, loaded bool) error {
+	if t.awaitsSources(now) {
+		return nil
 	}
-	attachments, indexes, err := t.attachments(ctx, h, loaded)
+	attachments, indexes, err := t.attachments(ctx, now, h, loaded)
 	if err != nil {
 		return err
 	}
 	pods, err := t.source.Pods(ctx, attachments)
+	t.result.Unreported = t.source.Unreported()
 	errs := []error{err}
 	networks := group(attachments, indexes, pods)
 	var open, closed []string
@@ -430,7 +344,7 @@ func (t *Task) enforce(ctx context.Context, h *rtnl.Handle, loaded bool) error {
 		n := networks[key]
 		n.input, err = t.source.Input(n.name, n.primary)
 		errs = append(errs, err)
-		n.input.Sources = sources
+		n.input.Sources = now.Cluster.VXLANSources
 		n.setAddresses()
 		if err == nil && len(n.input.Policies) == 0 {
 			open = append(open, n.name)
@@ -454,9 +368,6 @@ func (t *Task) enforce(ctx context.Context, h *rtnl.Handle, loaded bool) error {
 			return err
 		}
 		defer g.Close()
-		if time.Since(t.compared) >= resyncInterval {
-			t.written, t.compared = nil, time.Now()
-		}
 		err = g.SetPolicies(tables, t.written)
 		if t.written = &tables; err != nil {
 			t.written = nil
@@ -465,7 +376,7 @@ func (t *Task) enforce(ctx context.Context, h *rtnl.Handle, loaded bool) error {
 			return err
 		}
 	}
-	t.isolated.Store(&isolated)
+	t.result.Isolations = isolated
 	t.releaseNumbers()
 	return t.setOpenNetworks(open)
 }
@@ -477,9 +388,9 @@ func (t *Task) seed(g *guard.Guard, attachments []ipam.AttachmentRecord, indexes
 			return ledger.OpenNetns(attachments[i].Netns)
 		}
 		return nil, netns.ErrGone
-	}, maxPause)
+	}, maxSeedTime)
 	if !done {
-		t.changed.Notify()
+		t.wake()
 	}
 	return err
 }

@@ -32,6 +32,8 @@ import (
 	"github.com/underlay-cni/underlay/pkg/agent/api"
 	"github.com/underlay-cni/underlay/pkg/agent/event"
 	"github.com/underlay-cni/underlay/pkg/agent/policy"
+	"github.com/underlay-cni/underlay/pkg/agent/state"
+	"github.com/underlay-cni/underlay/pkg/agent/state/statetest"
 	"github.com/underlay-cni/underlay/pkg/guard"
 	"github.com/underlay-cni/underlay/pkg/link"
 	"github.com/underlay-cni/underlay/pkg/netns"
@@ -58,6 +60,8 @@ func (s *source) Synced() bool { return !s.unsynced.Load() }
 func (s *source) Any() bool    { return len(s.policies) > 0 }
 
 func (s *source) Warn(e *policy.PolicyError) { s.warned[e.Policy.Namespace] = true }
+
+func (s *source) Unreported() []ipam.AttachmentRecord { return nil }
 
 func (s *source) Pods(_ context.Context, all []ipam.AttachmentRecord) (out []types.NamespacedName, err error) {
 	if s.enforced != nil {
@@ -98,8 +102,10 @@ type bed struct {
 	*testing.T
 	*Task
 	*source
-	ns *netns.NS
-	h  *rtnl.Handle
+	ns    *netns.NS
+	h     *rtnl.Handle
+	store *state.Store
+	woken event.Trigger
 }
 
 func newBed(t *testing.T) *bed {
@@ -114,8 +120,43 @@ func newBed(t *testing.T) *bed {
 	dir := t.TempDir()
 	b.Task = New(Config{Ledger: client.New(dir, filepath.Join(dir, "data")), Log: log,
 		Events: event.NewLog(log, prometheus.NewRegistry()), Registry: prometheus.NewRegistry()})
-	b.Task.source = b.source
+	b.store, b.woken = statetest.New(t, state.Config{Ledger: b.Ledger.Ledger, Netns: b.ns}), event.NewTrigger()
+	b.Task.source, b.host, b.wake = b.source, b.h, b.woken.Notify
 	return b
+}
+
+// syncNow syncs with the ledger and the host as they are now, without a resync.
+func (b *bed) syncNow(more ...func(*state.Snapshot)) error {
+	b.Helper()
+	now := statetest.Read(b.T, b.store)
+	now.Changed &^= state.Resync
+	for _, change := range more {
+		change(now)
+	}
+	_, err := b.Sync(b.Context(), now)
+	return err
+}
+
+// inHost is a task that starts in the namespace of a host.
+type inHost struct {
+	*Task
+	ns *netns.NS
+}
+
+func (t inHost) Start(ctx context.Context, wake func()) error {
+	return t.ns.Do(func() error { return t.Task.Start(ctx, wake) })
+}
+
+func (t inHost) Sync(ctx context.Context, now *state.Snapshot) (out state.Status, err error) {
+	err = t.ns.Do(func() error { out, err = t.Task.Sync(ctx, now); return err })
+	return out, err
+}
+
+// run runs the task until the test ends.
+func (b *bed) run() {
+	b.Watch = func(context.Context, func()) (Source, error) { return b.source, nil }
+	b.store.Add(inHost{b.Task, b.ns})
+	testutil.RunTasks(b.T, b.store)
 }
 
 // attach records an attachment without addresses, as those of other IPAM plugins.
@@ -153,7 +194,7 @@ func TestOpenNetworks(t *testing.T) {
 	b.attach("dmz", "web")
 	step := func(when string, want ...string) {
 		t.Helper()
-		if err := b.sync(t.Context(), b.h); !errors.Is(err, b.err) {
+		if err := b.syncNow(); !errors.Is(err, b.err) {
 			t.Errorf("%s: %v", when, err)
 		}
 		b.wantClosed(when, want...)
@@ -182,19 +223,11 @@ func TestReadOnlyDisk(t *testing.T) {
 	if err := errors.Join(os.RemoveAll(b.Ledger.DataDir()), os.WriteFile(b.Ledger.DataDir(), nil, 0o600)); err != nil {
 		t.Fatal(err)
 	}
-	ctx, cancel := context.WithCancel(t.Context())
-	ended := make(chan error, 1)
-	go func() { ended <- b.Task.Run(ctx) }()
-	select {
-	case <-b.Ready():
-	case <-time.After(10 * time.Second):
-		t.Error("not ready")
-	}
-	cancel()
-	if err := <-ended; err != nil {
+	if err := b.Start(t.Context(), b.wake); err != nil {
 		t.Fatal(err)
 	}
-	if err := b.sync(t.Context(), b.h); err == nil || len(b.compiled) == 0 {
+	defer b.host.Close()
+	if err := b.syncNow(); err == nil || len(b.compiled) == 0 {
 		t.Errorf("compiled the policies of %v: %v", b.compiled, err)
 	}
 }
@@ -206,15 +239,15 @@ func TestUnsynced(t *testing.T) {
 		b := newBed(t)
 		b.unsynced.Store(true)
 		b.Watch = func(context.Context, func()) (Source, error) { return b.source, nil }
-		if err := errors.Join(b.watch(t.Context()), b.sync(t.Context(), b.h)); err != nil {
+		if err := errors.Join(b.watch(t.Context()), b.syncNow()); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(time.Second)
-		if len(b.changed) > 0 {
+		if len(b.woken) > 0 {
 			t.Error("the sync is repeated")
 		}
 		b.unsynced.Store(false)
-		<-b.changed
+		<-b.woken
 	})
 }
 
@@ -225,36 +258,21 @@ func TestSources(t *testing.T) {
 	b := newBed(t)
 	b.attach("lan", "db")
 	b.policies = map[string][]*networkingv1.NetworkPolicy{"lan": onlyFromWeb()}
-	b.Watch = func(context.Context, func()) (Source, error) { return b.source, nil }
-	changed, complete, enforced := event.NewTrigger(), new(atomic.Bool), make(chan bool, 100)
-	b.SourcesChanged = changed
-	b.Sources = func() (map[netip.Addr][]netip.Addr, bool) { return nil, complete.Load() }
-	b.enforced = func() { enforced <- complete.Load() }
-	ctx, cancel := context.WithCancel(t.Context())
-	ended := make(chan error, 1)
-	go func() { ended <- b.Task.Run(ctx) }()
-	<-b.Ready()
-	changed.Notify()
-	time.Sleep(2 * minInterval)
-	complete.Store(true)
-	changed.Notify()
-	select {
-	case known := <-enforced:
-		if !known {
-			t.Error("the policies are written without the sources")
-		}
-	case <-time.After(sourcesTimeout / 2):
+	if !b.Schedule().On.Has(state.Sources) {
 		t.Error("no sync after a change of the sources")
 	}
-	cancel()
-	if err := <-ended; err != nil {
-		t.Fatal(err)
-	}
-
-	b.Sources, b.compiled = func() (map[netip.Addr][]netip.Addr, bool) { return nil, false }, make(map[string]bool)
-	b.started = time.Now().Add(-sourcesTimeout)
-	if err := b.sync(t.Context(), b.h); err != nil || len(b.compiled) == 0 {
-		t.Errorf("without a datastore, the policies are not written: %v", err)
+	for _, tt := range []struct {
+		sources map[netip.Addr][]netip.Addr
+		age     time.Duration
+		want    bool
+	}{{nil, 0, false}, {map[netip.Addr][]netip.Addr{}, 0, true}, {nil, sourcesTimeout, true}} {
+		written := false
+		b.enforced, b.started = func() { written = true }, time.Now().Add(-tt.age)
+		now := statetest.Read(t, b.store)
+		now.Cluster = state.Cluster{Configured: true, VXLANSources: tt.sources}
+		if out, err := b.Sync(t.Context(), now); err != nil || written != tt.want || (out.Again > 0) == tt.want {
+			t.Errorf("%+v: the policies are written: %t, again after %v, %v", tt, written, out.Again, err)
+		}
 	}
 }
 
@@ -294,7 +312,7 @@ func TestSync(t *testing.T) {
 			g.Set(b.h, guard.Endpoint{Index: index("web"), MAC: []byte{2, 0, 0, 0, 0, 2}, Addresses: []netip.Prefix{netip.PrefixFrom(web, 24)}, AwaitPolicy: true}))
 	})
 	b.policies = map[string][]*networkingv1.NetworkPolicy{"lan": onlyFromWeb()}
-	if err := b.sync(t.Context(), b.h); err != nil {
+	if err := b.syncNow(); err != nil {
 		t.Fatal(err)
 	}
 	withGuard(func(g *guard.Guard) error {
@@ -313,7 +331,7 @@ func TestSync(t *testing.T) {
 		}
 		return nil
 	})
-	if diff := cmp.Diff([]api.Isolation{{Network: "lan", Container: "db", IfName: "eth0", Ingress: []string{"default/db"}}}, b.Isolations()); diff != "" {
+	if diff := cmp.Diff([]api.Isolation{{Network: "lan", Container: "db", IfName: "eth0", Ingress: []string{"default/db"}}}, b.result.Isolations); diff != "" {
 		t.Errorf("isolations (-want +got):\n%s", diff)
 	}
 
@@ -323,7 +341,7 @@ func TestSync(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if err := b.sync(t.Context(), b.h); err != nil || len(b.compiled) > 0 {
+	if err := b.syncNow(); err != nil || len(b.compiled) > 0 {
 		t.Errorf("after the last container: %v; the compiler has numbers of %v", err, b.compiled)
 	}
 
@@ -331,7 +349,7 @@ func TestSync(t *testing.T) {
 	for _, end := range ends {
 		testutil.Exec(t, b.ns, "ip", "link", "del", end)
 	}
-	if err := b.sync(t.Context(), b.h); err != nil {
+	if err := b.syncNow(); err != nil {
 		t.Fatal(err)
 	}
 	withGuard(func(g *guard.Guard) error {
@@ -347,14 +365,14 @@ func TestSync(t *testing.T) {
 func TestScan(t *testing.T) {
 	t.Parallel()
 	b := newBed(t)
-	finds := func() bool {
+	finds := func(changed state.Part) bool {
 		t.Helper()
-		if err := b.sync(t.Context(), b.h); err != nil {
+		if err := b.syncNow(func(now *state.Snapshot) { now.Changed = changed }); err != nil {
 			t.Fatal(err)
 		}
 		return !b.cleaned
 	}
-	if finds() {
+	if finds(state.HostEnds) {
 		t.Error("a host without links has a guarded container")
 	}
 	testutil.Exec(t, b.ns, "ip", "link", "add", "end", "type", "veth", "peer", "name", "c1")
@@ -368,10 +386,10 @@ func TestScan(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if finds() {
+	if finds(state.HostEnds) {
 		t.Error("each sync reads the filters of all links")
 	}
-	if b.scanned = time.Now().Add(-resyncInterval); !finds() {
+	if !finds(state.All) {
 		t.Error("a resync does not find a guarded container")
 	}
 }
@@ -394,28 +412,6 @@ func TestRefusedFence(t *testing.T) {
 			t.Errorf("isRefusal(%v) is %t", tt.err, got)
 		}
 	}
-}
-
-// TestWait: a change of the ledger causes a sync earlier than one of the policies.
-func TestWait(t *testing.T) {
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		ledger := event.NewTrigger()
-		task := &Task{Config: Config{Changed: ledger}, changed: event.NewTrigger()}
-		for _, tt := range []struct {
-			trigger    event.Trigger
-			took, want time.Duration
-		}{
-			{ledger, time.Millisecond, 2 * time.Millisecond}, {task.changed, time.Millisecond, minInterval},
-			{ledger, time.Second, maxPause}, {task.changed, time.Second, 2 * time.Second}, {nil, time.Millisecond, minInterval + resyncInterval},
-		} {
-			began := time.Now()
-			tt.trigger.Notify()
-			if task.wait(t.Context(), tt.took, resyncInterval); time.Since(began) != tt.want {
-				t.Errorf("after a sync of %v, the next one begins after %v, want %v", tt.took, time.Since(began), tt.want)
-			}
-		}
-	})
 }
 
 // TestOtherVersion: an agent replaces the eBPF programs of another version when it starts. If they are of another version later, the plugins
@@ -450,22 +446,22 @@ func TestOtherVersion(t *testing.T) {
 	}
 	for range 2 { // again after an ADD of the former version
 		replace()
-		if err := b.sync(t.Context(), b.h); err != nil {
+		if err := b.syncNow(); err != nil {
 			t.Errorf("soon after the start: %v", err)
 		}
 	}
 	b.started = time.Now().Add(-upgradeTime)
 	replace()
-	if err := b.sync(t.Context(), b.h); !errors.Is(err, guard.ErrOtherVersion) {
+	if err := b.syncNow(); !errors.Is(err, guard.ErrOtherVersion) {
 		t.Errorf("after an upgrade of the plugins: %v", err)
 	}
 
 	testutil.Exec(t, b.ns, "ip", "link", "del", name)
-	if err := b.sync(t.Context(), b.h); !errors.Is(err, guard.ErrOtherVersion) {
+	if err := b.syncNow(); !errors.Is(err, guard.ErrOtherVersion) {
 		t.Errorf("after the last container: %v", err)
 	}
 	b.started = time.Now()
-	if err := b.sync(t.Context(), b.h); err != nil {
+	if err := b.syncNow(); err != nil {
 		t.Fatal(err)
 	}
 	if g, err = guard.Open(t.Context(), b.Ledger.RunDir()); err != nil {
@@ -498,11 +494,7 @@ func TestParentReplaced(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	b.Watch = func(context.Context, func()) (Source, error) { return b.source, nil }
-	ctx, cancel := context.WithCancel(t.Context())
-	ended := make(chan error, 1)
-	go func() { ended <- b.ns.Do(func() error { return b.Task.Run(ctx) }) }()
-	defer func() { cancel(); <-ended }()
+	b.run()
 	for range 2 { // the second one is after the first sync
 		testutil.Batch(t, b.ns, "ip", "link del eth1\nlink add eth1 type veth peer name wire")
 		if parent, err = b.h.LinkByName("eth1"); err != nil {

@@ -232,6 +232,9 @@ func (s *Files) reportUnused(attachments []ipam.AttachmentRecord) {
 	s.unused = reported
 }
 
+// Unreported returns none: policies of files select containers of this host alone.
+func (s *Files) Unreported() []ipam.AttachmentRecord { return nil }
+
 // Warn reports a policy that has too many rules with the containers of this host. All else was reported when its file was read.
 func (s *Files) Warn(e *policy.PolicyError) {
 	if text := e.Error(); !s.warned[text] {

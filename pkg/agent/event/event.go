@@ -1,4 +1,4 @@
-// Package event connects the agent's tasks: a Trigger wakes a task after a change, and Log remembers what has happened on this node.
+// Package event has what has happened on this node: a Trigger wakes a goroutine after a change, and Log remembers events.
 // Tasks add events, which go to the log, the metrics and the API. They are forgotten when the agent ends.
 package event
 

@@ -11,13 +11,11 @@ import (
 	"k8s.io/apimachinery/pkg/api/meta"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
-	"k8s.io/apimachinery/pkg/runtime/schema"
 	"k8s.io/apimachinery/pkg/types"
 
 	"github.com/underlay-cni/underlay/ipam/datastore"
+	"github.com/underlay-cni/underlay/pkg/agent/kube"
 )
-
-var underlayVersion = schema.GroupVersion{Group: "underlay-cni.github.io", Version: "v1alpha1"}
 
 // ready is the condition of IPPools and Networks.
 const ready = "Ready"
@@ -46,7 +44,7 @@ func (t *Task) Lead(ctx context.Context) error {
 	errs = append(errs, t.writeConditions(ctx, "ippools", ofPools), t.writeConditions(ctx, "networks", ofNetworks))
 	for _, p := range pools {
 		if s := p.Status; s.Free <= s.Usable/10 && s.Usable > 0 {
-			t.warn(ctx, reference{APIVersion: underlayVersion.String(), Kind: "IPPool", Name: p.Name, UID: types.UID(p.UID)}, "AlmostFull",
+			t.Warn(ctx, kube.Reference{APIVersion: kube.GroupVersion.String(), Kind: "IPPool", Name: p.Name, UID: types.UID(p.UID)}, "AlmostFull",
 				fmt.Sprintf("%d of %d addresses are free (blocks of several addresses count as used once a node has claimed them); add a range to the pool, or raise its quota if it has one", s.Free, s.Usable))
 		}
 	}
@@ -134,7 +132,7 @@ func networkConditions(networks []datastore.Network, pools []datastore.Pool, inv
 
 // writeConditions writes the conditions that differ into the status of the objects.
 func (t *Task) writeConditions(ctx context.Context, resource string, want map[string]condition) error {
-	client := t.dynamic.Resource(underlayVersion.WithResource(resource))
+	client := t.Dynamic.Resource(kube.GroupVersion.WithResource(resource))
 	all, err := client.List(ctx, metav1.ListOptions{})
 	if err != nil {
 		return fmt.Errorf("%s: %w", resource, err)
@@ -150,7 +148,7 @@ func (t *Task) writeConditions(ctx context.Context, resource string, want map[st
 		if err == nil && patch != nil {
 			_, err = client.Patch(ctx, o.GetName(), types.MergePatchType, patch, metav1.PatchOptions{}, "status")
 			if err == nil && c.reason == "Overlap" {
-				t.warn(ctx, referenceTo(o), c.reason, c.message)
+				t.Warn(ctx, kube.ReferenceTo(o), c.reason, c.message)
 			}
 		}
 		if err != nil && !apierrors.IsNotFound(err) && !apierrors.IsConflict(err) {

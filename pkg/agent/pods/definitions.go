@@ -2,7 +2,6 @@ package pods
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"slices"
@@ -11,19 +10,13 @@ import (
 	apierrors "k8s.io/apimachinery/pkg/api/errors"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
-	"k8s.io/apimachinery/pkg/runtime/schema"
 
 	"github.com/underlay-cni/underlay/ipam/datastore"
+	"github.com/underlay-cni/underlay/pkg/agent/kube"
 )
 
-var namespaceResource = schema.GroupVersionResource{Version: "v1", Resource: "namespaces"}
-
-const (
-	// networkLabel is on the NetworkAttachmentDefinitions that belong to a network of the datastore.
-	networkLabel = "underlay-cni.github.io/network"
-	// allNamespaces is the entry for every namespace in datastore.NetworkSpec.Namespaces.
-	allNamespaces = "*"
-)
+// allNamespaces is the entry for every namespace in datastore.NetworkSpec.Namespaces.
+const allNamespaces = "*"
 
 // definitionResult says whether the NetworkAttachmentDefinitions of a network could be written.
 type definitionResult struct {
@@ -41,7 +34,7 @@ func (t *Task) syncDefinitions(ctx context.Context, networks []datastore.Network
 	if err != nil {
 		return nil, err
 	}
-	have, err := t.dynamic.Resource(networkResource).List(ctx, metav1.ListOptions{LabelSelector: networkLabel})
+	have, err := t.Dynamic.Resource(kube.DefinitionResource).List(ctx, metav1.ListOptions{LabelSelector: kube.NetworkLabel})
 	if apierrors.IsNotFound(err) && len(want) == 0 {
 		return nil, nil // no definition of the resource, and no need for one
 	}
@@ -61,13 +54,13 @@ func (t *Task) syncDefinitions(ctx context.Context, networks []datastore.Network
 	}
 	for i := range have.Items {
 		old := &have.Items[i]
-		if networkOf(old) == "" {
+		if kube.NetworkOf(old) == "" {
 			continue
 		}
 		key := old.GetNamespace() + "/" + old.GetName()
 		config, wanted := want[key]
 		delete(want, key)
-		client := t.dynamic.Resource(networkResource).Namespace(old.GetNamespace())
+		client := t.Dynamic.Resource(kube.DefinitionResource).Namespace(old.GetNamespace())
 		now, _, _ := unstructured.NestedString(old.Object, "spec", "config")
 		_, isInvalid := invalid[old.GetName()]
 		switch {
@@ -95,20 +88,11 @@ func (t *Task) syncDefinitions(ctx context.Context, networks []datastore.Network
 	return results, nil
 }
 
-// networkOf returns the name of the network that a NetworkAttachmentDefinition was made for; "" if a user wrote it, such as a copy under another
-// name.
-func networkOf(definition metav1.Object) string {
-	if name := definition.GetName(); definition.GetLabels()[networkLabel] == name {
-		return name
-	}
-	return ""
-}
-
 func (t *Task) createDefinition(ctx context.Context, key, config string) error {
 	namespace, name, _ := strings.Cut(key, "/")
-	_, err := t.dynamic.Resource(networkResource).Namespace(namespace).Create(ctx, &unstructured.Unstructured{Object: map[string]any{
-		"apiVersion": networkResource.GroupVersion().String(), "kind": "NetworkAttachmentDefinition",
-		"metadata": map[string]any{"name": name, "namespace": namespace, "labels": map[string]any{networkLabel: name}},
+	_, err := t.Dynamic.Resource(kube.DefinitionResource).Namespace(namespace).Create(ctx, &unstructured.Unstructured{Object: map[string]any{
+		"apiVersion": kube.DefinitionResource.GroupVersion().String(), "kind": "NetworkAttachmentDefinition",
+		"metadata": map[string]any{"name": name, "namespace": namespace, "labels": map[string]any{kube.NetworkLabel: name}},
 		"spec":     map[string]any{"config": config},
 	}}, metav1.CreateOptions{})
 	if apierrors.IsAlreadyExists(err) {
@@ -122,7 +106,7 @@ func (t *Task) definitions(ctx context.Context, networks []datastore.Network) (m
 	out := make(map[string]string)
 	var existing []string
 	if slices.ContainsFunc(networks, func(n datastore.Network) bool { return len(n.Namespaces) > 0 }) {
-		all, err := t.metadata.Resource(namespaceResource).List(ctx, metav1.ListOptions{})
+		all, err := t.Metadata.Resource(kube.NamespaceResource).List(ctx, metav1.ListOptions{})
 		if err != nil {
 			return nil, fmt.Errorf("namespaces: %w", err)
 		}
@@ -137,7 +121,7 @@ func (t *Task) definitions(ctx context.Context, networks []datastore.Network) (m
 			if n.Deleting || !slices.Contains(n.Namespaces, namespace) && !slices.Contains(n.Namespaces, allNamespaces) {
 				continue
 			}
-			config, err := netConf(n)
+			config, err := kube.NetConf(n)
 			if err != nil {
 				return nil, err
 			}
@@ -145,71 +129,4 @@ func (t *Task) definitions(ctx context.Context, networks []datastore.Network) (m
 		}
 	}
 	return out, nil
-}
-
-// netConf returns the network configuration list of a network, for the plugins as the agent's pod installs them.
-func netConf(n datastore.Network) (string, error) {
-	link := linkConf(n)
-	if n.Pool != "" {
-		link["ipam"] = object{"type": "underlay", "pool": n.Pool, "poolAnnotation": true}
-	}
-	plugins := []object{link}
-	if n.Type == datastore.Segment {
-		segment := object{"type": "underlay-vxlan", "mode": "segment", "vni": n.VNI, "port": n.Port}
-		if n.Interface != "" {
-			segment["master"] = n.Interface
-		}
-		plugins = []object{segment, link}
-	}
-	text, err := marshalConf(n.Name, plugins)
-	return string(text), err
-}
-
-// object is a JSON object.
-type object map[string]any
-
-// marshalConf disables GC, by which CRI-O detaches the containers of other runtimes.
-func marshalConf(name string, plugins []object) ([]byte, error) {
-	return json.MarshalIndent(object{"cniVersion": "1.0.0", "name": name, "disableGC": true, "plugins": plugins}, "", "  ")
-}
-
-// linkConf returns the configuration of the plugin that creates the pods' links, without ipam.
-func linkConf(n datastore.Network) object {
-	link := object{"type": "underlay-macvlan", "capabilities": object{"ips": true, "mac": true, "bandwidth": true}}
-	setGuard(link, n)
-	if n.Type == datastore.Segment {
-		return link
-	}
-	if n.Type == datastore.IPVLAN {
-		link["type"] = "underlay-ipvlan"
-	}
-	link["master"] = n.Interface
-	if n.VLAN != 0 {
-		link["vlan"] = n.VLAN
-	}
-	if n.Mode != "" {
-		link["mode"] = n.Mode
-	}
-	if len(n.Services) > 0 {
-		link["services"] = n.Services
-	}
-	if n.AcceptRA {
-		link["acceptRA"] = true
-	}
-	return link
-}
-
-func setGuard(link object, n datastore.Network) {
-	if n.Guard {
-		link["guard"] = true
-	}
-	if len(n.AllowedAddresses) > 0 {
-		link["allowedAddresses"] = n.AllowedAddresses
-	}
-	if len(n.AllowedMACs) > 0 {
-		link["allowedMACs"] = n.AllowedMACs
-	}
-	if len(n.AllowedEtherTypes) > 0 {
-		link["allowedEtherTypes"] = n.AllowedEtherTypes
-	}
 }

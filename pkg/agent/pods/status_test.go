@@ -4,23 +4,21 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"log/slog"
 	"maps"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/google/go-cmp/cmp"
-	nad "github.com/k8snetworkplumbingwg/network-attachment-definition-client/pkg/apis/k8s.cni.cncf.io/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
 	"k8s.io/apimachinery/pkg/runtime"
 	"k8s.io/apimachinery/pkg/runtime/schema"
 	"k8s.io/client-go/dynamic/fake"
-	"k8s.io/client-go/rest"
 
-	"github.com/underlay-cni/underlay/ipam/block"
 	"github.com/underlay-cni/underlay/ipam/datastore"
+	"github.com/underlay-cni/underlay/pkg/agent/kube"
+	"github.com/underlay-cni/underlay/pkg/agent/kube/kubetest"
 )
 
 func TestConditions(t *testing.T) {
@@ -72,7 +70,7 @@ func TestStatusVNI(t *testing.T) {
 		return datastore.Network{Meta: datastore.Meta{Name: name, Created: created}, NetworkSpec: datastore.NetworkSpec{Type: kind, VNI: vni}}
 	}
 	status := map[string]any{}
-	o := &unstructured.Unstructured{Object: map[string]any{"apiVersion": underlayVersion.String(), "kind": "Network", "status": status}}
+	o := &unstructured.Unstructured{Object: map[string]any{"apiVersion": kube.GroupVersion.String(), "kind": "Network", "status": status}}
 	for _, tt := range []struct {
 		network datastore.Network
 		changes bool
@@ -104,20 +102,21 @@ func TestWriteConditions(t *testing.T) {
 	t.Parallel()
 	since := metav1.NewTime(time.Now().Add(-time.Hour).Truncate(time.Second))
 	object := func(name string, generation int64, conditions ...any) *unstructured.Unstructured {
-		return &unstructured.Unstructured{Object: map[string]any{"apiVersion": underlayVersion.String(), "kind": "IPPool",
+		return &unstructured.Unstructured{Object: map[string]any{"apiVersion": kube.GroupVersion.String(), "kind": "IPPool",
 			"metadata": map[string]any{"name": name, "uid": name, "generation": generation, "resourceVersion": "5"},
 			"status":   map[string]any{"free": int64(3), "conditions": conditions}}}
 	}
 	before := map[string]any{"type": "Ready", "status": "True", "reason": "Ready", "message": "", "observedGeneration": int64(1), "lastTransitionTime": since.UTC().Format(time.RFC3339)}
-	client := fake.NewSimpleDynamicClientWithCustomListKinds(runtime.NewScheme(), map[schema.GroupVersionResource]string{underlayVersion.WithResource("ippools"): "IPPoolList", eventResource: "EventList"},
+	client := fake.NewSimpleDynamicClientWithCustomListKinds(runtime.NewScheme(), map[schema.GroupVersionResource]string{kube.GroupVersion.WithResource("ippools"): "IPPoolList", kube.EventResource: "EventList"},
 		object("new", 1), object("changed", 2, before), object("same", 1, before), object("overlaps", 1, before), object("newer", 1))
-	task := &Task{Config: Config{Log: slog.New(slog.DiscardHandler)}, dynamic: client, warned: make(map[string]time.Time)}
+	task := &Task{Client: kubetest.New(t)}
+	task.Dynamic = client
 	want := map[string]condition{"new": {revision: 5}, "changed": {}, "same": {}, "overlaps": {reason: "Overlap", message: "overlaps another"}, "newer": {revision: 4}}
 	if err := task.writeConditions(t.Context(), "ippools", want); err != nil {
 		t.Fatal(err)
 	}
 	for name, want := range map[string]string{"new": "True Ready 1 now 3", "changed": "True Ready 2 before 3", "same": "True Ready 1 before 3", "overlaps": "False Overlap 1 now 3", "newer": ""} {
-		o, err := client.Resource(underlayVersion.WithResource("ippools")).Get(t.Context(), name, metav1.GetOptions{})
+		o, err := client.Resource(kube.GroupVersion.WithResource("ippools")).Get(t.Context(), name, metav1.GetOptions{})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -146,77 +145,61 @@ func TestWriteConditions(t *testing.T) {
 	}
 
 	// An event with the same reason is not repeated.
-	about := reference{Name: "overlaps", Kind: "IPPool", UID: "overlaps"}
-	task.warn(t.Context(), about, "Overlap", "again")
-	task.warn(t.Context(), about, "AlmostFull", strings.Repeat("x", 2*maxNote))
-	events, err := client.Resource(eventResource).Namespace("default").List(t.Context(), metav1.ListOptions{})
+	about := kube.Reference{Name: "overlaps", Kind: "IPPool", UID: "overlaps"}
+	task.Warn(t.Context(), about, "Overlap", "again")
+	task.Warn(t.Context(), about, "AlmostFull", strings.Repeat("x", 2*kube.MaxNote))
+	events, err := client.Resource(kube.EventResource).Namespace("default").List(t.Context(), metav1.ListOptions{})
 	if err != nil || len(events.Items) != 2 {
 		t.Fatalf("%d events, want 2: %v", len(events.Items), err)
 	}
 	for _, e := range events.Items {
-		if note, _, _ := unstructured.NestedString(e.Object, "note"); e.Object["reason"] == "Overlap" && note != "overlaps another" || len(note) > maxNote {
+		if note, _, _ := unstructured.NestedString(e.Object, "note"); e.Object["reason"] == "Overlap" && note != "overlaps another" || len(note) > kube.MaxNote {
 			t.Errorf("event %v", e.Object)
 		}
 	}
 }
 
-// TestWarnMissing: the event about a pod without its networks has the possible reasons, of which an error of the agent is one.
-func TestWarnMissing(t *testing.T) {
+// TestForeignDefinitions: the controller deletes only what it has made.
+func TestForeignDefinitions(t *testing.T) {
 	t.Parallel()
-	for want, confErr := range map[string]error{"it started before the agent": nil, "delete the pod, so that its controller creates another one; the agent has this error: no configuration": errors.New("no configuration")} {
-		client := fake.NewSimpleDynamicClientWithCustomListKinds(runtime.NewScheme(), map[schema.GroupVersionResource]string{eventResource: "EventList"},
-			&unstructured.Unstructured{Object: map[string]any{"apiVersion": "v1", "kind": "Pod", "status": map[string]any{"phase": "Running"},
-				"metadata": map[string]any{"namespace": "default", "name": "web", "annotations": map[string]any{nad.NetworkAttachmentAnnot: "lan"}}}})
-		task, err := New(Config{REST: new(rest.Config), CNIConfDir: "/net.d", Log: slog.New(slog.DiscardHandler)})
-		if err != nil {
+	definition := func(namespace, name string, labels map[string]any) *unstructured.Unstructured {
+		return &unstructured.Unstructured{Object: map[string]any{"apiVersion": kube.DefinitionResource.GroupVersion().String(), "kind": "NetworkAttachmentDefinition",
+			"metadata": map[string]any{"name": name, "namespace": namespace, "labels": labels}, "spec": map[string]any{"config": `{"newKey": 1}`}}}
+	}
+	client := fake.NewSimpleDynamicClientWithCustomListKinds(runtime.NewScheme(), map[schema.GroupVersionResource]string{kube.DefinitionResource: "NetworkAttachmentDefinitionList"})
+	for _, d := range []*unstructured.Unstructured{
+		definition("tenant-a", "lan", map[string]any{kube.NetworkLabel: "lan"}), definition("tenant-a", "copy", map[string]any{kube.NetworkLabel: "lan"}),
+		definition("tenant-a", "own", nil), definition("default", "shared", nil),
+	} {
+		if _, err := client.Resource(kube.DefinitionResource).Namespace(d.GetNamespace()).Create(t.Context(), d, metav1.CreateOptions{}); err != nil {
 			t.Fatal(err)
 		}
-		task.dynamic = client
-		pod := &metav1.PartialObjectMetadata{ObjectMeta: metav1.ObjectMeta{Namespace: "default", Name: "web", Annotations: map[string]string{nad.NetworkAttachmentAnnot: "lan"}, ResourceVersion: "1"}}
-		if err := task.pods.GetStore().Add(pod); err != nil {
-			t.Fatal(err)
-		}
-		task.warnMissing(t.Context(), nil, confErr)
-		events, err := client.Resource(eventResource).Namespace("default").List(t.Context(), metav1.ListOptions{})
-		if err != nil || len(events.Items) != 1 || !strings.Contains(fmt.Sprint(events.Items[0].Object["note"]), want) {
-			t.Errorf("%v, %v; want %q", events.Items, err, want)
-		}
+	}
+	task := &Task{Client: kubetest.New(t)}
+	task.Dynamic = client
+	if _, err := task.syncDefinitions(t.Context(), nil, nil); err != nil {
+		t.Fatal(err)
+	}
+	left, err := client.Resource(kube.DefinitionResource).List(t.Context(), metav1.ListOptions{})
+	if err != nil || len(left.Items) != 3 {
+		t.Errorf("%d definitions are left, %v; want copy, own and shared", len(left.Items), err)
 	}
 }
 
-// TestClaimFailed: the event about a pod without an address says how to free those of a node that is off.
-func TestClaimFailed(t *testing.T) {
+// TestIsOff: a node is off if an administrator says so by the taint, until it is ready again. If its Node was deleted, its containers may run.
+func TestIsOff(t *testing.T) {
 	t.Parallel()
-	node := func(name, ready string) *unstructured.Unstructured {
+	node := func(name, taint, ready string) *unstructured.Unstructured {
 		return &unstructured.Unstructured{Object: map[string]any{"apiVersion": "v1", "kind": "Node", "metadata": map[string]any{"name": name},
+			"spec":   map[string]any{"taints": []any{map[string]any{"key": taint}}},
 			"status": map[string]any{"conditions": []any{map[string]any{"type": "Ready", "status": ready}}}}}
 	}
-	const taint = "if it is switched off, run: kubectl taint node off node.kubernetes.io/out-of-service=nodeshutdown:NoExecute"
-	for _, tt := range []struct {
-		failure error
-		want    string // "" is no event
-	}{
-		{&block.ClusterExhaustedError{LargestNode: "off"}, taint},
-		{&block.ClusterExhaustedError{LargestNode: "on"}, "add a range to the pool"},
-		{&block.ClusterExhaustedError{}, "add a range to the pool"},
-		{&block.RetryError{Err: &block.RemoteAddressError{Node: "off"}}, taint},
-		{&block.RetryError{Err: &block.RemoteAddressError{Node: "on"}}, ""},
-		{errors.New("canceled"), ""},
-	} {
-		client := fake.NewSimpleDynamicClientWithCustomListKinds(runtime.NewScheme(), map[schema.GroupVersionResource]string{eventResource: "EventList"},
-			node("on", "True"), node("off", "Unknown"))
-		task, err := New(Config{REST: new(rest.Config), Log: slog.New(slog.DiscardHandler)})
-		if err != nil {
-			t.Fatal(err)
-		}
-		task.dynamic = client
-		if err := task.pods.GetStore().Add(&metav1.PartialObjectMetadata{ObjectMeta: metav1.ObjectMeta{Namespace: "default", Name: "web"}}); err != nil {
-			t.Fatal(err)
-		}
-		task.claimFailed(t.Context(), "default/web", tt.failure)
-		events, err := client.Resource(eventResource).Namespace("default").List(t.Context(), metav1.ListOptions{})
-		if err != nil || len(events.Items) != min(len(tt.want), 1) || tt.want != "" && !strings.Contains(fmt.Sprint(events.Items[0].Object["note"]), tt.want) {
-			t.Errorf("%v: %v, %v; want %q", tt.failure, events.Items, err, tt.want)
+	task := &Task{Client: kubetest.New(t)}
+	task.Dynamic = fake.NewSimpleDynamicClient(runtime.NewScheme(), node("off", kube.OutOfService, "Unknown"), node("returned", kube.OutOfService, "True"), node("broken", kube.OutOfService, "False"),
+		node("drained", "node.kubernetes.io/unschedulable", "Unknown"))
+	for name, want := range map[datastore.NodeID]bool{"off": true, "returned": false, "broken": false, "drained": false, "deleted": false} {
+		if off, err := task.IsOff(t.Context(), name); off != want || err != nil {
+			t.Errorf("%s: %t, %v", name, off, err)
 		}
 	}
 }

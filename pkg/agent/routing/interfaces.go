@@ -11,17 +11,12 @@ import (
 
 // interfaces finds the interfaces at which peers reach this node.
 type interfaces struct {
-	all     []config.Interface
-	reaches []netip.Addr
+	all []config.Interface
 }
 
 func newInterfaces(conf map[string]config.Interface) (f interfaces) {
 	for _, name := range slices.Sorted(maps.Keys(conf)) {
-		i := conf[name]
-		if i.Reaches.IsValid() {
-			f.reaches = append(f.reaches, i.Reaches)
-		}
-		f.all = append(f.all, i)
+		f.all = append(f.all, conf[name])
 	}
 	return f
 }

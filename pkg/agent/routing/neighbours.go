@@ -27,8 +27,8 @@ const (
 // prober finds out which neighbours answer.
 type prober struct {
 	wake event.Trigger
-	// changed is notified when a neighbour begins or ceases to answer.
-	changed event.Trigger
+	// changed is called when a neighbour begins or ceases to answer.
+	changed func()
 
 	mu           sync.Mutex
 	states       map[rtnl.NeighKey]rtnl.NeighState // of all that the plan needs
@@ -37,7 +37,7 @@ type prober struct {
 	retry        time.Duration
 }
 
-func newProber(changed event.Trigger) *prober {
+func newProber(changed func()) *prober {
 	return &prober{wake: event.NewTrigger(), changed: changed, states: make(map[rtnl.NeighKey]rtnl.NeighState)}
 }
 
@@ -201,6 +201,6 @@ func (p *prober) update(table map[rtnl.NeighKey]rtnl.NeighState, probed []rtnl.N
 			p.retry = minRetry // it may be back soon
 		}
 		p.states[n] = state
-		p.changed.Notify()
+		p.changed()
 	}
 }

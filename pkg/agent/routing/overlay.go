@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"github.com/underlay-cni/underlay/ipam/datastore"
+	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/rtnl"
 	"github.com/underlay-cni/underlay/pkg/vxlan"
 )
@@ -17,23 +18,23 @@ type Overlay struct {
 	// Entries are the neighbours and FDB entries of all peers. Those of peers that are reached directly are there, too, so that
 	// their routes can change to VXLAN at any time.
 	Entries []vxlan.DesiredEntry
-	// Partial: entries that are not in Entries stay in the kernel; see Snapshot.Invalid.
+	// Partial: entries that are not in Entries stay in the kernel; see state.Topology.Invalid.
 	Partial bool
 }
 
 // addOverlay adds a network whose peers are reached over VXLAN, except those that are reached directly.
-func (p *planner) addOverlay(n Network) {
+func (p *planner) addOverlay(n state.Network) {
 	if len(p.addresses) == 0 {
 		p.plan.Partial = true
 		p.addNetwork(n, nil)
 		return
 	}
 	local := p.localVTEP()
-	o := Overlay{Partial: len(p.snapshot.Invalid) > 0, Device: vxlan.Device{
-		Network: n.Name, VNI: n.VNI, Port: n.Port, Parent: local.device, Local: local.Addr, MAC: vxlan.DeviceMAC(string(p.snapshot.Self), n.Name),
+	o := Overlay{Partial: len(p.topology.Invalid) > 0, Device: vxlan.Device{
+		Network: n.Name, VNI: n.VNI, Port: n.Port, Parent: local.device, Local: local.Addr, MAC: vxlan.DeviceMAC(string(p.topology.Self), n.Name),
 	}}
 	for _, b := range n.Blocks {
-		if b.Node == p.snapshot.Self {
+		if b.Node == p.topology.Self {
 			gateway := vxlan.Gateway(b.CIDR)
 			o.Device.Addrs = append(o.Device.Addrs, netip.PrefixFrom(gateway, gateway.BitLen()))
 		}
@@ -43,26 +44,10 @@ func (p *planner) addOverlay(n Network) {
 	p.plan.Overlays = append(p.plan.Overlays, o)
 }
 
-// VXLANSources returns the inner source addresses of packets that nodes themselves send over VXLAN, each with the addresses of its node.
-// complete is false until the cache has all blocks.
-func VXLANSources(c *datastore.Cache) (out map[netip.Addr][]netip.Addr, complete bool) {
-	synced := c.Status().Synced
-	s := newSnapshot(c, "")
-	out = make(map[netip.Addr][]netip.Addr)
-	for _, n := range s.Networks {
-		for _, b := range n.Blocks {
-			if n.Type == datastore.VXLAN {
-				out[vxlan.Gateway(b.CIDR)] = s.Nodes[b.Node].Addresses
-			}
-		}
-	}
-	return out, synced && !s.Incomplete
-}
-
 // localVTEP is the source address of this node's VXLAN packets: the first address of its record that is usable now. Peers accept packets
 // from all addresses of the record, and send to the first one that answers.
 func (p *planner) localVTEP() nodeAddress {
-	for _, registered := range p.snapshot.Nodes[p.snapshot.Self].Addresses {
+	for _, registered := range p.topology.Nodes[p.topology.Self].Addresses {
 		for _, a := range p.addresses {
 			if a.Addr == registered && a.usable {
 				return a
@@ -82,9 +67,9 @@ func (p *planner) vtep(node datastore.Node, ipv6 bool) (vtep netip.Addr, reason 
 	if addrs = slices.DeleteFunc(addrs, func(a netip.Addr) bool { return p.own[a] }); len(addrs) == 0 {
 		return vtep, reason
 	}
-	for _, state := range []rtnl.NeighState{rtnl.NeighReachable, rtnl.NeighUnknown} {
+	for _, want := range []rtnl.NeighState{rtnl.NeighReachable, rtnl.NeighUnknown} {
 		for _, a := range addrs {
-			if len(addrs) == 1 || p.vtepState(a) == state {
+			if len(addrs) == 1 || p.vtepState(a) == want {
 				return a, ""
 			}
 		}
@@ -143,7 +128,7 @@ func (p *planner) addTunnels(o *Overlay, peers []Peer) {
 		byNode[peer.Node] = append(byNode[peer.Node], i)
 	}
 	for _, id := range nodes {
-		vtep, reason := p.vtep(p.snapshot.Nodes[id], o.Device.Local.Is6())
+		vtep, reason := p.vtep(p.topology.Nodes[id], o.Device.Local.Is6())
 		if reason != "" {
 			continue
 		}

@@ -3,12 +3,12 @@ package routing
 import (
 	"cmp"
 	"fmt"
-	"maps"
 	"net/netip"
 	"slices"
 	"strings"
 
 	"github.com/underlay-cni/underlay/ipam/datastore"
+	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/routetable"
 	"github.com/underlay-cni/underlay/pkg/rtnl"
 )
@@ -26,9 +26,8 @@ type Plan struct {
 	Peers []Peer
 	// Interfaces by which peers are reached.
 	Interfaces []string
-	// PoolPrefixes are the subnets of the pools of routed networks, and NodeAddresses the addresses of all nodes.
-	PoolPrefixes  []netip.Prefix
-	NodeAddresses []netip.Addr
+	// PoolPrefixes are the subnets of the pools of routed networks.
+	PoolPrefixes []netip.Prefix
 	// Partial: the plan may lack objects, so nothing is deleted in the kernel. An object of the datastore is invalid, or this host has no
 	// address for VXLAN: a network manager may delete the default route for a moment.
 	Partial bool
@@ -65,31 +64,25 @@ func (p *Plan) HasAlternatives() bool {
 	return slices.ContainsFunc(p.Peers, func(peer Peer) bool { return peer.Alternatives })
 }
 
-// DirectPeers returns the addresses of the peers that are reached without VXLAN in all of these networks. They have a route back to this
-// node's containers, directly or through routers, so packets to them need no masquerading. Responses of other nodes would arrive by
-// another interface, or not at all.
-func (p *Plan) DirectPeers(networks map[string]bool) (addrs []netip.Addr) {
-	overVXLAN := make(map[datastore.NodeID]bool)
+// paths returns how each peer is reached.
+func (p *Plan) paths() (out []state.Path) {
 	for _, peer := range p.Peers {
-		overVXLAN[peer.Node] = overVXLAN[peer.Node] || networks[peer.Network] && peer.VXLAN
-	}
-	for _, peer := range p.Peers {
-		if networks[peer.Network] && (peer.Interface != "" || peer.ViaRouter) && peer.Address.IsValid() && !overVXLAN[peer.Node] {
-			addrs = append(addrs, peer.Address)
+		path := state.Path{Network: peer.Network, Node: peer.Node, VXLAN: peer.VXLAN}
+		if !peer.VXLAN && (peer.Interface != "" || peer.ViaRouter) {
+			path.Address = peer.Address
 		}
+		out = append(out, path)
 	}
-	return addrs
+	return out
 }
 
 // newPlan computes the plan for the host state h. preferred are the interfaces to try first; peers know this node by their addresses.
 // state returns what is known of a neighbour.
-func newPlan(s *Snapshot, h rtnl.HostState, preferred []string, state func(rtnl.NeighKey) rtnl.NeighState) *Plan {
-	p := planner{snapshot: s, plan: &Plan{Partial: len(s.Invalid) > 0}, state: state, own: make(map[netip.Addr]bool), index: make(map[routetable.Route]int)}
-	for _, n := range s.Networks {
-		p.plan.PoolPrefixes = append(p.plan.PoolPrefixes, n.Prefixes...)
-	}
+func newPlan(s *state.Topology, h rtnl.HostState, preferred []string, state func(rtnl.NeighKey) rtnl.NeighState) *Plan {
+	p := planner{topology: s, plan: &Plan{PoolPrefixes: s.Prefixes(), Partial: len(s.Invalid) > 0}, state: state, own: make(map[netip.Addr]bool), index: make(map[routetable.Route]int)}
 	p.readSubnets(h, preferred)
-	p.addresses, p.noAddress = nodeAddresses(h, preferred), explainNoAddress(h, preferred)
+	cause, fix := explainNoAddress(h, preferred)
+	p.addresses, p.noAddress = nodeAddresses(h, preferred), cause+"; "+fix
 	for _, n := range s.Networks {
 		switch {
 		case n.Reason != "":
@@ -100,9 +93,6 @@ func newPlan(s *Snapshot, h rtnl.HostState, preferred []string, state func(rtnl.
 		}
 	}
 	slices.SortFunc(p.plan.Overlays, func(a, b Overlay) int { return cmp.Compare(a.Device.VNI, b.Device.VNI) })
-	for _, id := range slices.Sorted(maps.Keys(s.Nodes)) {
-		p.plan.NodeAddresses = append(p.plan.NodeAddresses, s.Nodes[id].Addresses...)
-	}
 	return p.plan
 }
 
@@ -150,19 +140,19 @@ func nodeAddresses(h rtnl.HostState, interfaces []string) (out []nodeAddress) {
 	return out
 }
 
-// explainNoAddress returns what to do if nodeAddresses finds none.
-func explainNoAddress(h rtnl.HostState, interfaces []string) string {
+// explainNoAddress returns why nodeAddresses finds none, and what to do.
+func explainNoAddress(h rtnl.HostState, interfaces []string) (cause, fix string) {
 	switch {
 	case len(interfaces) > 0:
-		return fmt.Sprintf("%s is missing, or has no address; see: ip addr", strings.Join(interfaces, ", "))
+		return strings.Join(interfaces, ", ") + " is missing, or has no address", "see: ip addr"
 	case len(h.Default) > 0:
-		return `no interface matches "interfaces" in underlayd.json; name another one there`
+		return `no interface matches "interfaces" in underlayd.json`, "name another one there"
 	}
-	return `there is no default route; add it, or name the interface that leads to peers in "interfaces" of underlayd.json`
+	return "there is no default route", `add it, or name the interface that leads to peers in "interfaces" of underlayd.json`
 }
 
 type planner struct {
-	snapshot *Snapshot
+	topology *state.Topology
 	plan     *Plan
 	state    func(rtnl.NeighKey) rtnl.NeighState
 	// addresses at which peers reach this node, and noAddress, why there are none.
@@ -185,7 +175,8 @@ func (p *planner) readSubnets(h rtnl.HostState, preferred []string) {
 	list := func(l rtnl.Link) (out []subnet) {
 		for _, a := range l.Addrs {
 			p.own[a.Addr()] = true
-			if !a.IsSingleIP() && !contains(p.plan.PoolPrefixes, a.Masked()) {
+			inPool := slices.ContainsFunc(p.plan.PoolPrefixes, func(s netip.Prefix) bool { return s.Bits() <= a.Bits() && s.Contains(a.Addr()) })
+			if !a.IsSingleIP() && !inPool {
 				out = append(out, subnet{a.Masked(), l})
 			}
 		}
@@ -205,7 +196,7 @@ func (p *planner) readSubnets(h rtnl.HostState, preferred []string) {
 }
 
 // addNetwork adds the routes of a network. Peers without a direct route use the VXLAN device of o, if o is not nil.
-func (p *planner) addNetwork(n Network, o *Overlay) {
+func (p *planner) addNetwork(n state.Network, o *Overlay) {
 	type key struct {
 		node datastore.NodeID
 		ipv6 bool
@@ -213,7 +204,7 @@ func (p *planner) addNetwork(n Network, o *Overlay) {
 	index := make(map[key]int)
 	first := len(p.plan.Peers)
 	for _, b := range n.Blocks {
-		if b.Node == p.snapshot.Self {
+		if b.Node == p.topology.Self {
 			p.addRoute(routetable.Desired{Object: routetable.Route{Dst: b.CIDR, Unreachable: true, Metric: ownBlockMetric}})
 			continue
 		}
@@ -263,8 +254,8 @@ func (p *planner) addInterface(name string) {
 }
 
 // newPeer decides how a node is reached in one address family: as a neighbour, else through a router of the site or over VXLAN.
-func (p *planner) newPeer(n Network, id datastore.NodeID, ipv6 bool, o *Overlay) Peer {
-	node, known := p.snapshot.Nodes[id]
+func (p *planner) newPeer(n state.Network, id datastore.NodeID, ipv6 bool, o *Overlay) Peer {
+	node, known := p.topology.Nodes[id]
 	peer := Peer{Network: n.Name, Node: id, Name: node.Hostname}
 	if !known {
 		peer.Reason = "the datastore has no valid record of the node"

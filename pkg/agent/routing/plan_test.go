@@ -12,6 +12,7 @@ import (
 
 	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/pkg/agent/config"
+	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/rtnl"
 	"github.com/underlay-cni/underlay/pkg/vxlan"
 )
@@ -38,19 +39,19 @@ func node(id string, a ...string) datastore.Node {
 
 // network returns a network of the pool 10.5.0.0/16 and 2001:db8:5::/112. Blocks are
 // written "node cidr".
-func network(spec datastore.NetworkSpec, blocks ...string) Network {
-	n := Network{Network: datastore.Network{Meta: datastore.Meta{Name: "pods"}, NetworkSpec: spec}, PoolUID: "pool",
+func network(spec datastore.NetworkSpec, blocks ...string) state.Network {
+	n := state.Network{Network: datastore.Network{Meta: datastore.Meta{Name: "pods"}, NetworkSpec: spec}, PoolUID: "pool",
 		Prefixes: []netip.Prefix{netip.MustParsePrefix("10.5.0.0/16"), netip.MustParsePrefix("2001:db8:5::/112")}}
 	for _, b := range blocks {
 		id, cidr, _ := strings.Cut(b, " ")
-		n.Blocks = append(n.Blocks, Block{netip.MustParsePrefix(cidr), datastore.NodeID(id)})
+		n.Blocks = append(n.Blocks, state.Block{CIDR: netip.MustParsePrefix(cidr), Node: datastore.NodeID(id)})
 	}
 	return n
 }
 
 // snapshot returns the datastore's content as seen by the node n1.
-func snapshot(n []Network, nodes ...datastore.Node) *Snapshot {
-	s := &Snapshot{Self: "n1", Networks: n, Nodes: make(map[datastore.NodeID]datastore.Node)}
+func snapshot(n []state.Network, nodes ...datastore.Node) *state.Topology {
+	s := &state.Topology{Self: "n1", Networks: n, Nodes: make(map[datastore.NodeID]datastore.Node)}
 	for _, n := range nodes {
 		s.Nodes[datastore.NodeID(n.Name)] = n
 	}
@@ -98,10 +99,10 @@ func TestPlanHostGW(t *testing.T) {
 10.5.0.128/26 via 198.51.100.3 dev eth2 # n3
 2001:db8:5::40/122 via 2001:db8::2 dev eth1 # n2
 `
-	add := func(blocks ...string) []Network {
+	add := func(blocks ...string) []state.Network {
 		n := pods
 		n.Blocks = append(slices.Clone(n.Blocks), network(n.NetworkSpec, blocks...).Blocks...)
-		return []Network{n}
+		return []state.Network{n}
 	}
 	viaRouters := add("n3 2001:db8:5::80/122", "n4 10.5.1.0/26")
 	viaRouters[0].ViaRouters = true
@@ -109,13 +110,13 @@ func TestPlanHostGW(t *testing.T) {
 	broken.Reason = "pool is missing"
 	tests := []struct {
 		name     string
-		networks []Network
+		networks []state.Network
 		links    []rtnl.Link
 		want     string
 	}{
 		{"routes", add(), []rtnl.Link{eth1, eth2, hostLink("ul0", true, true, "10.5.0.1/26")}, all},
-		{"two networks of one pool", []Network{pods, pods}, []rtnl.Link{eth1, eth2}, all},
-		{"a network with a reason", []Network{broken}, []rtnl.Link{eth1, eth2}, ""},
+		{"two networks of one pool", []state.Network{pods, pods}, []rtnl.Link{eth1, eth2}, all},
+		{"a network with a reason", []state.Network{broken}, []rtnl.Link{eth1, eth2}, ""},
 		{"a node without IPv6, and one without a record", add("n3 2001:db8:5::80/122", "n4 10.5.1.0/26"), []rtnl.Link{eth1, eth2}, all +
 			"n4 [10.5.1.0/26]: the datastore has no valid record of the node\nn3 [2001:db8:5::80/122]: the node has no IPv6 address in the datastore\n"},
 		{"by routers, unless a node is on the link", viaRouters, []rtnl.Link{eth1}, own + "10.5.0.64/26 via 192.0.2.2 dev eth1 # n2\n2001:db8:5::40/122 via 2001:db8::2 dev eth1 # n2\n" +
@@ -200,7 +201,7 @@ n3 [10.5.0.128/26]: the node has no IPv6 address in the datastore
 			t.Parallel()
 			n := network(datastore.NetworkSpec{Type: datastore.VXLAN, VNI: 7, Port: 8472, DirectRouting: tt.direct}, "n1 10.5.0.0/26", "n2 10.5.0.64/26",
 				"n3 10.5.0.128/26", "n1 10.5.3.0/26", "n1 2001:db8:5::/122", "n2 2001:db8:5::40/122")
-			p := newPlan(snapshot([]Network{n}, nodes...), rtnl.HostState{Links: tt.links}, []string{"eth1"}, tt.state)
+			p := newPlan(snapshot([]state.Network{n}, nodes...), rtnl.HostState{Links: tt.links}, []string{"eth1"}, tt.state)
 			got := strings.NewReplacer(macOf("n2"), "MAC2", macOf("n3"), "MAC3").Replace(golden(p))
 			if diff := cmp.Diff(sorted(tt.want), sorted(got)); diff != "" {
 				t.Errorf("(-want +got):\n%s", diff)
@@ -242,7 +243,7 @@ func TestUplinks(t *testing.T) {
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel()
-			state := func(n rtnl.NeighKey) rtnl.NeighState {
+			states := func(n rtnl.NeighKey) rtnl.NeighState {
 				switch {
 				case slices.Contains(strings.Fields(tt.reachable), n.Addr.String()):
 					return rtnl.NeighReachable
@@ -251,11 +252,11 @@ func TestUplinks(t *testing.T) {
 				}
 				return rtnl.NeighUnknown
 			}
-			s := snapshot([]Network{
+			s := snapshot([]state.Network{
 				network(datastore.NetworkSpec{Type: datastore.HostGW}, "n2 10.5.0.0/26"),
 				network(datastore.NetworkSpec{Type: datastore.VXLAN, VNI: 7, Port: 8472}, "n2 10.5.0.0/26"),
 			}, node("n1", a+"1", b+"1"), node("n2", strings.Fields(tt.peer)...))
-			p := newPlan(s, rtnl.HostState{Links: tt.links}, []string{"eth1", "eth2"}, state)
+			p := newPlan(s, rtnl.HostState{Links: tt.links}, []string{"eth1", "eth2"}, states)
 			if got := fmt.Sprint(p.Peers[0].Address, " ", p.Peers[0].Interface); got != tt.direct {
 				t.Errorf("directly by %s, want %s", got, tt.direct)
 			}
@@ -286,7 +287,7 @@ func TestPreferredInterfaces(t *testing.T) {
 		{nil, []string{"192.0.2.99", "198.51.100.9"}, "192.0.2.99 a"},
 		{[]string{"nosuch"}, []string{"203.0.113.1", "198.51.100.9"}, "198.51.100.9 b"},
 	} {
-		s := snapshot([]Network{network(datastore.NetworkSpec{Type: datastore.HostGW}, "n2 10.5.0.0/26")}, node("n2", tt.peer...))
+		s := snapshot([]state.Network{network(datastore.NetworkSpec{Type: datastore.HostGW}, "n2 10.5.0.0/26")}, node("n2", tt.peer...))
 		p := newPlan(s, host, tt.preferred, unknown).Peers[0]
 		if got := fmt.Sprint(p.Address, " ", p.Interface); got != tt.want {
 			t.Errorf("preferred %q, addresses %q: %s, want %s", tt.preferred, tt.peer, got, tt.want)
@@ -315,33 +316,8 @@ func TestNodeAddresses(t *testing.T) {
 		{[]string{"eth0"}, nil, `no interface matches "interfaces" in underlayd.json`},
 		{nil, []string{"eth1", "eth2"}, "eth1, eth2 is missing, or has no address"},
 	} {
-		if got := explainNoAddress(rtnl.HostState{Default: tt.defaults}, tt.interfaces); !strings.HasPrefix(got, tt.want) {
-			t.Errorf("default routes %v, interfaces %v: %s", tt.defaults, tt.interfaces, got)
-		}
-	}
-}
-
-// TestDirectPeers: packets to a peer are not masqueraded if it has a route back without
-// VXLAN in all networks.
-func TestDirectPeers(t *testing.T) {
-	t.Parallel()
-	direct, far, both, routed := netip.MustParseAddr("192.0.2.2"), netip.MustParseAddr("192.0.2.3"), netip.MustParseAddr("192.0.2.4"), netip.MustParseAddr("198.51.100.5")
-	p := Plan{Peers: []Peer{
-		{Network: "a", Node: "direct", Address: direct, Interface: "eth1"}, {Network: "a", Node: "far", Address: far, Interface: "vx1", VXLAN: true},
-		{Network: "a", Node: "direct", Reason: "no IPv6"}, {Network: "a", Node: "unreachable", Reason: "on no subnet"},
-		{Network: "a", Node: "routed", Address: routed, ViaRouter: true}, {Network: "a", Node: "routed", ViaRouter: true},
-		{Network: "a", Node: "both", Address: both, Interface: "eth1"}, {Network: "b", Node: "both", Address: both, Interface: "vx1", VXLAN: true},
-	}}
-	for _, tt := range []struct {
-		networks map[string]bool
-		want     []netip.Addr
-	}{
-		{map[string]bool{"a": true}, []netip.Addr{direct, routed, both}},
-		{map[string]bool{"a": true, "b": true}, []netip.Addr{direct, routed}},
-		{map[string]bool{"b": true}, nil},
-	} {
-		if got := p.DirectPeers(tt.networks); !slices.Equal(got, tt.want) {
-			t.Errorf("%v: got %v, want %v", tt.networks, got, tt.want)
+		if cause, fix := explainNoAddress(rtnl.HostState{Default: tt.defaults}, tt.interfaces); !strings.HasPrefix(cause+"; "+fix, tt.want) {
+			t.Errorf("default routes %v, interfaces %v: %s; %s", tt.defaults, tt.interfaces, cause, fix)
 		}
 	}
 }
@@ -378,16 +354,30 @@ func TestInterfaces(t *testing.T) {
 		{addrs("198.51.100.1"), map[string]config.Interface{"lan": {Name: "eth1"}}, []string{"eth1"}},
 		{addrs("198.51.100.9"), nil, []string{"wwan0", "eth1"}}, // an address that the node no longer has
 	} {
-		task := &Task{Config: Config{NodeIPs: func() ([]netip.Addr, bool) { return tt.nodeIPs, true }}, interfaces: newInterfaces(tt.conf)}
+		task := &Task{Config: Config{Kubernetes: true}, interfaces: newInterfaces(tt.conf)}
 		now := status{host: host}
-		task.readNodeIPs(&now)
+		task.readNodeIPs(&now, &state.Node{Addresses: tt.nodeIPs})
 		if got := task.preferred(now); !slices.Equal(got, tt.want) {
 			t.Errorf("%v, Node with %v: got %v, want %v", tt.conf, tt.nodeIPs, got, tt.want)
 		}
 		now.host.Links = slices.Delete(slices.Clone(host.Links), 1, 2) // eth2 restarts
-		task.readNodeIPs(&now)
+		task.readNodeIPs(&now, &state.Node{Addresses: tt.nodeIPs})
 		if got := task.preferred(now); !slices.Equal(got, tt.want) {
 			t.Errorf("%v, Node with %v, without eth2: got %v, want %v", tt.conf, tt.nodeIPs, got, tt.want)
 		}
+	}
+}
+
+// TestPaths: a path has the address of its peer if the peer has a route back without VXLAN.
+func TestPaths(t *testing.T) {
+	t.Parallel()
+	a := netip.MustParseAddr("192.0.2.2")
+	p := Plan{Peers: []Peer{
+		{Node: "direct", Address: a, Interface: "eth1"}, {Node: "far", Address: a, Interface: "vx1", VXLAN: true},
+		{Node: "unreachable", Reason: "on no subnet"}, {Node: "routed", Address: a, ViaRouter: true},
+	}}
+	want := []state.Path{{Node: "direct", Address: a}, {Node: "far", VXLAN: true}, {Node: "unreachable"}, {Node: "routed", Address: a}}
+	if got := p.paths(); !slices.Equal(got, want) {
+		t.Errorf("got %v, want %v", got, want)
 	}
 }

@@ -101,27 +101,21 @@ func (t *Task) peerState(peer Peer, p *Plan, routes map[routetable.Route]error) 
 
 func oneLine(err error) string { return strings.ReplaceAll(err.Error(), "\n", "; ") }
 
-// Status returns the state of this node's routes to peers.
+// Status returns the state of this node's routes to peers, without what concerns nftables.
 func (t *Task) Status() api.Routing {
 	now := t.current()
 	t.mu.Lock()
-	addresses, chains := t.addresses, t.chains
+	addresses := t.addresses
 	t.mu.Unlock()
 	out := api.Routing{
 		Addresses: append([]netip.Addr{}, addresses...), Networks: []api.RoutingNetwork{}, BlockingChains: []api.BlockingChain{}, Invalid: []api.InvalidObject{},
 		StrictInterfaces: []api.StrictInterface{},
 	}
-	if err := t.rules.err(); err != nil {
-		out.RulesError = err.Error()
-	}
-	for _, c := range chains {
-		out.BlockingChains = append(out.BlockingChains, api.BlockingChain{Chain: c.Name, Command: strings.Join(c.Command, " "), MarkAccepted: c.MarkAccepted})
-	}
-	if now.snapshot == nil {
+	if now.topology == nil {
 		return out
 	}
 	out.StrictInterfaces = append(out.StrictInterfaces, t.strictInterfaces(now)...)
-	for _, n := range now.snapshot.Networks {
+	for _, n := range now.topology.Networks {
 		own := []netip.Prefix{}
 		for _, b := range n.Blocks {
 			if b.Node == t.Node {
@@ -134,10 +128,10 @@ func (t *Task) Status() api.Routing {
 		}
 		out.Networks = append(out.Networks, api.RoutingNetwork{
 			Name: n.Name, Type: n.Type, Pool: n.Pool, Prefixes: append([]netip.Prefix{}, n.Prefixes...), Own: own,
-			Ready: reason == "" && now.plan != nil, Masquerade: now.masquerade[n.Name], Reason: reason,
+			Ready: reason == "" && now.plan != nil, Reason: reason,
 		})
 	}
-	for _, o := range now.snapshot.Invalid {
+	for _, o := range now.topology.Invalid {
 		out.Invalid = append(out.Invalid, api.InvalidObject{Kind: o.Kind, Name: o.Name, Reason: o.Err.Error()})
 	}
 	return out
@@ -150,7 +144,7 @@ func (t *Task) Status() api.Routing {
 func (t *Task) strictInterfaces(now status) (out []api.StrictInterface) {
 	var names []string
 	preferred := t.preferred(now)
-	for _, n := range now.snapshot.Networks {
+	for _, n := range now.topology.Networks {
 		switch {
 		case n.Reason != "":
 		case n.Type == datastore.VXLAN:
@@ -175,8 +169,8 @@ func (t *Task) strictInterfaces(now status) (out []api.StrictInterface) {
 
 // metrics are computed for each scrape.
 type metrics struct {
-	task                                            *Task
-	peers, changes, syncs, invalid, rules, blocking *prometheus.Desc
+	task                           *Task
+	peers, changes, syncs, invalid *prometheus.Desc
 }
 
 func newMetrics(t *Task) *metrics {
@@ -184,19 +178,17 @@ func newMetrics(t *Task) *metrics {
 		return prometheus.NewDesc("underlay_"+name, help, labels, nil)
 	}
 	return &metrics{
-		task:     t,
-		peers:    desc("peers", "Peers by network and by how they are reached.", "network", "state"),
-		changes:  desc("route_changes_total", "Routes to peers that were written, or refused by the kernel.", "result"),
-		syncs:    desc("route_syncs_total", "Comparisons of the routes to peers with the kernel."),
-		invalid:  desc("datastore_invalid_objects", "Objects of the datastore that cannot be decoded, by kind.", "kind"),
-		rules:    desc("nftables_in_sync", "1 if the nftables table is as it has to be."),
-		blocking: desc("forward_blocking_chains", "Chains of other programs that drop forwarded packets of containers."),
+		task:    t,
+		peers:   desc("peers", "Peers by network and by how they are reached.", "network", "state"),
+		changes: desc("route_changes_total", "Routes to peers that were written, or refused by the kernel.", "result"),
+		syncs:   desc("route_syncs_total", "Comparisons of the routes to peers with the kernel."),
+		invalid: desc("datastore_invalid_objects", "Objects of the datastore that cannot be decoded, by kind.", "kind"),
 	}
 }
 
 // Describe implements prometheus.Collector.
 func (m *metrics) Describe(ch chan<- *prometheus.Desc) {
-	for _, d := range []*prometheus.Desc{m.peers, m.changes, m.syncs, m.invalid, m.rules, m.blocking} {
+	for _, d := range []*prometheus.Desc{m.peers, m.changes, m.syncs, m.invalid} {
 		ch <- d
 	}
 }
@@ -208,11 +200,11 @@ func (m *metrics) Collect(ch chan<- prometheus.Metric) {
 	}
 	t := m.task
 	now := t.current()
-	if now.snapshot == nil || now.plan == nil {
+	if now.topology == nil || now.plan == nil {
 		return
 	}
 	counts := make(map[[2]string]int)
-	for _, n := range now.snapshot.Networks {
+	for _, n := range now.topology.Networks {
 		for _, s := range api.PeerStates() {
 			counts[[2]string{n.Name, string(s)}] = 0
 		}
@@ -229,25 +221,10 @@ func (m *metrics) Collect(ch chan<- prometheus.Metric) {
 	}
 	ch <- prometheus.MustNewConstMetric(m.syncs, prometheus.CounterValue, float64(c.Passes))
 	invalid := map[datastore.Kind]int{datastore.PoolKind: 0, datastore.NetworkKind: 0, datastore.BlockKind: 0, datastore.NodeKind: 0}
-	for _, o := range now.snapshot.Invalid {
+	for _, o := range now.topology.Invalid {
 		invalid[o.Kind]++
 	}
 	for kind, n := range invalid {
 		gauge(m.invalid, float64(n), string(kind))
 	}
-	inSync := 1.0
-	if t.rules.err() != nil {
-		inSync = 0
-	}
-	gauge(m.rules, inSync)
-	t.mu.Lock()
-	chains := t.chains
-	t.mu.Unlock()
-	blocking := 0
-	for _, c := range chains {
-		if !c.MarkAccepted {
-			blocking++
-		}
-	}
-	gauge(m.blocking, float64(blocking))
 }

@@ -1,18 +1,17 @@
 package routing
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"net/netip"
 	"slices"
 	"time"
 
-	"github.com/underlay-cni/underlay/ipam/client"
+	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/datastore"
-	"github.com/underlay-cni/underlay/pkg/nftables"
+	"github.com/underlay-cni/underlay/pkg/agent/api"
+	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/rtnl"
 	"github.com/underlay-cni/underlay/pkg/vxlan"
 )
@@ -21,86 +20,51 @@ import (
 // a link that flaps.
 const withdrawDelay = 3 * time.Second
 
-// sync computes a new plan and applies it. It returns when to call it again if nothing changes before.
-func (t *Task) sync(ctx context.Context) (next time.Duration) {
-	now := t.current()
-	now.err, now.linkErr, next = nil, nil, resyncInterval
-	fail := func(err error) {
-		if err != nil {
-			now.err, next = errors.Join(now.err, err), retryInterval
-		}
-	}
+// Sync implements state.Task: it computes a new plan and applies it.
+func (t *Task) Sync(ctx context.Context, snapshot *state.Snapshot) (state.Status, error) {
+	now, out := t.current(), state.Status{Pending: true}
 	defer func() {
 		t.mu.Lock()
-		before := t.status
+		defer t.mu.Unlock()
 		t.status = now
-		t.mu.Unlock()
-		t.report(before, now)
 	}()
-	host, err := t.host.HostState(t.interfaces.reaches)
-	switch {
-	case err == nil:
-		now.host, now.hostRead = host, true
-	case now.hostRead: // while many links change, the lists may be unreadable: use the last state until the next attempt
-		now.linkErr, next = err, retryInterval
-	default:
-		fail(err)
+	now.topology, now.host = snapshot.Cluster.Topology, snapshot.Host.HostState
+	if !t.readNodeIPs(&now, snapshot.Node) {
+		return out, nil // peers must not learn another address before
 	}
-	if t.Cache.Status().Synced {
-		now.snapshot = newSnapshot(t.Cache, t.Node)
-		t.selectBlocks(now.snapshot)
+	now.result.Addresses, out.Again = t.updateAddresses(now)
+	if len(nodeAddresses(now.host, t.preferred(now))) == 0 {
+		cause, fix := explainNoAddress(now.host, t.preferred(now))
+		out.Problem("NoNodeAddress", "peers do not reach this node: "+cause, fix)
 	}
-	if now.hostRead {
-		if !t.readNodeIPs(&now) {
-			return retryInterval // peers must not learn another address before
-		}
-		next = min(next, t.updateAddresses(now))
-	}
-	if now.snapshot == nil || !now.hostRead || now.snapshot.Incomplete {
-		return next
-	}
-	m, err := t.masqueradedNetworks(ctx)
-	fail(err)
-	if err == nil {
-		now.masquerade = m
+	if !now.topology.IsComplete() {
+		out.Routing = new(now.result)
+		return out, nil
 	}
 	now.plan = t.computePlan(now)
-	now.linkErr = errors.Join(now.linkErr, t.applyPlan(ctx, now))
-	fail(t.routes.Err())
-	if now.masquerade != nil {
-		t.rules.apply(ctx, t.ruleset(now))
-	}
-	now.notForwarding = t.enableForwarding(now)
-	now.linkErr = errors.Join(now.linkErr, t.removeStaleGateways(ctx, now))
-	fail(t.writeNetworks(now))
-	if now.linkErr != nil {
-		next = min(next, retryInterval)
-	}
-	return next
-}
-
-// selectBlocks has the cache follow the blocks of the networks' pools.
-func (t *Task) selectBlocks(s *Snapshot) {
-	var selectors []datastore.Selector
-	for _, n := range s.Networks {
-		if sel := (datastore.Selector{Pool: n.PoolUID}); n.PoolUID != "" && !slices.Contains(selectors, sel) {
-			selectors = append(selectors, sel)
-		}
-	}
-	t.Cache.SelectBlocks("routing", selectors...)
+	deviceErr := t.applyPlan(ctx, now)
+	now.err = t.routes.Err()
+	out.Problems = append(out.Problems, t.enableForwarding(now)...)
+	t.addProblems(&out, now)
+	now.result.Networks, now.result.Partial, now.result.Paths = t.networks(now), len(now.topology.Invalid) > 0, now.plan.paths()
+	out.Routing, out.Pending = new(now.result), now.err != nil
+	return out, errors.Join(now.err, deviceErr)
 }
 
 // readNodeIPs finds the interfaces with the addresses of the Kubernetes Node. While there are none, as during a restart of the interface, it keeps
 // the last ones. It returns false until the addresses are known.
-func (t *Task) readNodeIPs(now *status) (known bool) {
-	if t.NodeIPs == nil || len(t.interfaces.all) > 0 {
+func (t *Task) readNodeIPs(now *status, node *state.Node) (known bool) {
+	if !t.Kubernetes || len(t.interfaces.all) > 0 {
 		return true
 	}
-	now.nodeIPs, known = t.NodeIPs()
+	if node == nil {
+		return false
+	}
+	now.nodeIPs = node.Addresses
 	if names := withAddresses(now.host, now.nodeIPs); len(names) > 0 {
 		now.nodeInterfaces = names
 	}
-	return known
+	return true
 }
 
 // preferred returns the interfaces at which peers reach this node.
@@ -109,8 +73,8 @@ func (t *Task) preferred(s status) []string {
 		return s.nodeInterfaces
 	}
 	var peers []netip.Addr
-	if s.snapshot != nil {
-		for id, n := range s.snapshot.Nodes {
+	if s.topology != nil {
+		for id, n := range s.topology.Nodes {
 			if id != t.Node {
 				peers = append(peers, n.Addresses...)
 			}
@@ -132,10 +96,10 @@ func (t *Task) uplinks(s status) []string {
 // that starts does not change their routes to VXLAN and back.
 func (t *Task) computePlan(now status) *Plan {
 	preferred := t.preferred(now)
-	p := newPlan(now.snapshot, now.host, preferred, t.prober.state)
+	p := newPlan(now.topology, now.host, preferred, t.prober.state)
 	if t.prober.setPlan(p) && p.HasAlternatives() {
 		t.prober.read(t.host, nil)
-		p = newPlan(now.snapshot, now.host, preferred, t.prober.state)
+		p = newPlan(now.topology, now.host, preferred, t.prober.state)
 	}
 	return p
 }
@@ -153,9 +117,9 @@ func (t *Task) applyPlan(ctx context.Context, now status) error {
 	return err
 }
 
-// updateAddresses sets the addresses at which peers reach this node, first those of the Kubernetes Node: its interface may have a public one, too.
-// It returns when to look again.
-func (t *Task) updateAddresses(now status) time.Duration {
+// updateAddresses returns the addresses at which peers reach this node, first those of the Kubernetes Node: its interface may have a public one, too.
+// again is when they may change without an event; 0 for never.
+func (t *Task) updateAddresses(now status) (_ []netip.Addr, again time.Duration) {
 	var addrs, others []netip.Addr
 	for _, a := range nodeAddresses(now.host, t.preferred(now)) {
 		if a.usable && slices.Contains(now.nodeIPs, a.Addr) {
@@ -176,7 +140,6 @@ func (t *Task) updateAddresses(now status) time.Duration {
 		missing = time.Now()
 	case added || time.Since(missing) >= withdrawDelay:
 		published, missing = addrs, time.Time{}
-		t.Cluster.SetAddresses(addrs)
 		t.Log.Info("node addresses changed", "addresses", addrs)
 		t.announce(now.host, addrs)
 	}
@@ -184,9 +147,9 @@ func (t *Task) updateAddresses(now status) time.Duration {
 	t.addresses, t.missingSince = published, missing
 	t.mu.Unlock()
 	if !missing.IsZero() {
-		return max(0, withdrawDelay-time.Since(missing))
+		return published, max(time.Millisecond, withdrawDelay-time.Since(missing))
 	}
-	return resyncInterval
+	return published, 0
 }
 
 // announce sends this node's addresses to its neighbours. If it has taken the place of another machine, they have that one's MAC.
@@ -206,59 +169,17 @@ func (t *Task) announce(s rtnl.HostState, addrs []netip.Addr) {
 	}
 }
 
-// masqueradedNetworks returns the networks with masqueraded attachments on this node.
-func (t *Task) masqueradedNetworks(ctx context.Context) (map[string]bool, error) {
-	all, err := t.Ledger.Attachments(ctx, "")
-	out := make(map[string]bool)
-	for _, a := range all {
-		if a.Shared.NetworkObject != "" && a.Shared.Masquerade {
-			out[a.Shared.NetworkObject] = true
-		}
-	}
-	return out, err
-}
-
-func (t *Task) ruleset(now status) (r nftables.Ruleset) {
-	r.Forward = now.plan.PoolPrefixes
-	t.mu.Lock()
-	r.SkipForwardMark = t.noBlockingChains
-	t.mu.Unlock()
-	for _, n := range now.snapshot.Networks {
-		if now.masquerade[n.Name] {
-			r.Masquerade = append(r.Masquerade, n.Prefixes...)
-		}
-	}
-	if len(r.Masquerade) > 0 {
-		r.Nodes = now.plan.DirectPeers(now.masquerade)
-	}
-	addServices(&r, now.snapshot.WithServices, now.host)
-	a := t.segments.allowed()
-	r.VNIs, r.Ports, r.VTEPs = a.vnis, a.ports, a.vteps
-	if len(now.snapshot.Invalid) > 0 {
-		return r // the addresses of a node may be unknown: VXLAN packets of networks are accepted from all
-	}
-	for _, n := range now.snapshot.Networks { // not of the plan, which may lack devices that exist
-		if n.Type == datastore.VXLAN && n.Reason == "" {
-			r.VNIs, r.Ports = append(r.VNIs, n.VNI), append(r.Ports, uint16(n.Port))
-		}
-	}
-	if len(r.VNIs) > len(a.vnis) {
-		r.VTEPs = append(r.VTEPs, now.plan.NodeAddresses...)
-	}
-	return r
-}
-
 // enableForwarding has the host forward the packets of peers, and returns why it does not.
-func (t *Task) enableForwarding(now status) (problems []string) {
+func (t *Task) enableForwarding(now status) (problems []api.Problem) {
 	isIPv6 := func(p netip.Prefix) bool { return p.Addr().Is6() }
-	if len(now.snapshot.WithServices) > 0 {
+	if len(now.topology.WithServices) > 0 {
 		// Answers of Services may come in by any interface. Kubernetes expects the same of its nodes.
-		ipv6 := slices.ContainsFunc(now.snapshot.WithServices, func(n Network) bool { return slices.ContainsFunc(n.Prefixes, isIPv6) })
+		ipv6 := slices.ContainsFunc(now.topology.WithServices, func(n state.Network) bool { return slices.ContainsFunc(n.Prefixes, isIPv6) })
 		for _, d := range []string{"all", "default"} { // force_forwarding of "all" (IPv6) does not set that of "default"
 			problems = append(problems, t.forward(d, ipv6)...)
 		}
 	}
-	if !slices.ContainsFunc(now.snapshot.Networks, func(n Network) bool { return n.Reason == "" }) {
+	if !slices.ContainsFunc(now.topology.Networks, func(n state.Network) bool { return n.Reason == "" }) {
 		return problems
 	}
 	ipv6 := slices.ContainsFunc(now.plan.PoolPrefixes, isIPv6)
@@ -268,7 +189,7 @@ func (t *Task) enableForwarding(now status) (problems []string) {
 			devices = append(devices, name)
 		}
 	}
-	if slices.ContainsFunc(now.snapshot.Networks, func(n Network) bool { return n.ViaRouters && n.Reason == "" }) {
+	if slices.ContainsFunc(now.topology.Networks, func(n state.Network) bool { return n.ViaRouters && n.Reason == "" }) {
 		for _, name := range t.uplinks(now) {
 			if !slices.Contains(devices, name) {
 				devices = append(devices, name)
@@ -286,63 +207,36 @@ func (t *Task) enableForwarding(now status) (problems []string) {
 	return problems
 }
 
-func (t *Task) forward(device string, ipv6 bool) (problems []string) {
+func (t *Task) forward(device string, ipv6 bool) (problems []api.Problem) {
 	changed, err := t.host.EnableForwarding(device, ipv6)
 	if len(changed) > 0 {
 		t.Log.Info("enabled forwarding", "interface", device, "sysctls", changed)
 	}
 	if err != nil {
-		problems = append(problems, fmt.Sprintf("peers or Services do not reach this node's containers: %v", err))
+		problems = append(problems, api.Problem{Name: "NotForwarding",
+			Message: fmt.Sprintf("peers or Services do not reach this node's containers: %v", err), Fix: "enable forwarding on " + device})
 	}
 	return problems
 }
 
-// writeNetworks writes for plugins which networks are ready.
-func (t *Task) writeNetworks(now status) error {
-	written, readErr := t.Ledger.Networks()
-	networks := make(map[string]client.NetworkState)
-	for _, n := range now.snapshot.Networks {
-		s := client.NetworkState{Tenant: n.Tenant, VNI: n.VNI, Port: n.Port, Reason: t.unroutedReason(n)}
-		s.Ready = s.Reason == "" && now.err == nil
+// networks returns which routed networks are ready, by name.
+func (t *Task) networks(now status) map[string]ipam.NetworkState {
+	networks := make(map[string]ipam.NetworkState)
+	for _, n := range now.topology.Networks {
+		s := ipam.NetworkState{Tenant: n.Tenant, VNI: n.VNI, Port: n.Port, Reason: t.unroutedReason(n)}
 		if s.Reason == "" && now.err != nil {
 			s.Reason = now.err.Error()
 		}
-		rulesErr := t.rules.err()
-		s.MasqueradeReady = now.masquerade[n.Name] && rulesErr == nil
-		if rulesErr != nil {
-			s.Reason = cmp.Or(s.Reason, rulesErr.Error())
-		}
-		if n.ViaRouters {
+		if s.Ready = s.Reason == ""; n.ViaRouters {
 			s.AnnouncedPool = n.PoolUID
 		}
 		networks[n.Name] = s
 	}
-	if len(now.snapshot.Invalid) > 0 { // go on announcing the pools of objects that are invalid now
-		for name, old := range written {
-			if s := networks[name]; s.AnnouncedPool == "" && old.AnnouncedPool != "" {
-				s.AnnouncedPool = old.AnnouncedPool
-				networks[name] = s
-			}
-		}
-	}
-	reasons := datastore.CheckNetworks(t.Cache.Networks(), t.Cache.Pools())
-	for _, n := range t.Cache.Networks() {
-		if !n.IsRouted() {
-			networks[n.Name] = client.NetworkState{Tenant: n.Tenant, VNI: n.VNI, Port: n.Port, Ready: reasons[n.Name] == "", Reason: reasons[n.Name]}
-		}
-	}
-	if readErr == nil && written != nil && maps.Equal(written, networks) {
-		return nil
-	}
-	if err := t.Ledger.SetNetworks(networks); err != nil {
-		return err
-	}
-	t.Ledger.Notify() // the task that announces blocks
-	return nil
+	return networks
 }
 
 // unroutedReason returns why there are no routes in a network; "" if there are.
-func (t *Task) unroutedReason(n Network) string {
+func (t *Task) unroutedReason(n state.Network) string {
 	if n.Reason == "" && n.Type == datastore.VXLAN {
 		if err := t.overlays.deviceErr(n.VNI); err != nil {
 			return err.Error()
@@ -351,39 +245,18 @@ func (t *Task) unroutedReason(n Network) string {
 	return n.Reason
 }
 
-// report logs errors and what an operator has to correct, once.
-func (t *Task) report(before, now status) {
-	if err := errors.Join(now.err, now.linkErr); err != nil && err.Error() != fmt.Sprint(errors.Join(before.err, before.linkErr)) {
-		t.Log.Warn("routes of networks are not complete", "err", err)
-	}
-	problems := t.problems(now)
-	for _, p := range problems {
-		if !slices.Contains(t.warned, p) {
-			t.Log.Warn(p)
-		}
-	}
-	t.warned = problems
-}
-
-func (t *Task) problems(now status) (out []string) {
-	add := func(format string, args ...any) { out = append(out, fmt.Sprintf(format, args...)) }
-	if now.hostRead && len(nodeAddresses(now.host, t.preferred(now))) == 0 {
-		add("peers do not reach this node: %s", explainNoAddress(now.host, t.preferred(now)))
-	}
-	if now.snapshot == nil {
-		return out
-	}
-	out = append(out, now.notForwarding...)
+// addProblems adds what an operator has to correct.
+func (t *Task) addProblems(out *state.Status, now status) {
 	for _, s := range t.strictInterfaces(now) {
-		out = append(out, s.String())
+		out.Problem("StrictRPFilter", s.Interface+" drops packets of containers if the responses leave by another interface", "run: "+s.Command)
 	}
-	for _, n := range now.snapshot.Networks {
+	for _, n := range now.topology.Networks {
 		if n.Reason != "" {
-			add("network %q: %s", n.Name, n.Reason)
+			out.Problem("NetworkNotRouted", fmt.Sprintf("network %q: %s", n.Name, n.Reason), "correct the network or its pool")
 		}
 	}
-	if n := len(now.snapshot.Invalid); n > 0 {
-		add("%d objects of the datastore are invalid; until they are corrected, no route is deleted; the first one: %v", n, now.snapshot.Invalid[0])
+	if invalid := now.topology.Invalid; len(invalid) > 0 {
+		out.Problem("InvalidObjects", fmt.Sprintf("%d objects of the datastore are invalid; until they are corrected, no route is deleted; the first one: %v",
+			len(invalid), invalid[0]), "correct or delete them")
 	}
-	return out
 }

@@ -8,7 +8,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"net"
 	"net/http"
 	"os/user"
 	"path/filepath"
@@ -20,10 +19,11 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/underlay-cni/underlay/ipam/client"
+	"github.com/underlay-cni/underlay/ipam/ledger"
 	"github.com/underlay-cni/underlay/pkg/agent/api"
 	"github.com/underlay-cni/underlay/pkg/agent/config"
 	"github.com/underlay-cni/underlay/pkg/agent/event"
+	"github.com/underlay-cni/underlay/pkg/agent/state"
 )
 
 const (
@@ -39,73 +39,50 @@ type Routing interface {
 	Status() api.Routing
 }
 
-// Segments has the state of segments; see routing.Segments.
-type Segments interface{ Segments() []api.Segment }
-
 // BGP has the state of the sessions to routers; see bgp.Task.
 type BGP interface {
 	// Status is nil if the node announces no routes.
 	Status(ctx context.Context) *api.BGP
 }
 
-// Isolations has the interfaces that network policies isolate; see enforcer.Task.
-type Isolations interface{ Isolations() []api.Isolation }
-
-// Pods has the networks that pods ask for; see pods.Task.
-type Pods interface {
-	PodNetworks(ctx context.Context, pod, uid string) ([]api.PodNetwork, error)
-	CheckConf() error
-}
-
-// APIConfig is the configuration of an API. All fields up to Isolations are required.
+// APIConfig is the configuration of an API. All fields up to Pending are required.
 type APIConfig struct {
 	config.Config
 	Version string
-	Ledger  *client.Client
+	Ledger  *ledger.Ledger
+	State   *state.Store
 	Log     *slog.Logger
 	Events  *event.Log
 	// Registry has the metrics to serve.
 	Registry *prometheus.Registry
-	// Pending returns the tasks of the agent that are not ready.
-	Pending    func() []string
-	Segments   Segments
-	Isolations Isolations
-	// Datastore says why the datastore cannot be reached. It and Routing are nil for an agent without one.
-	Datastore func() error
-	Routing   Routing
-	// BGP is nil if the node never announces routes.
-	BGP BGP
-	// Pods is nil outside Kubernetes.
-	Pods Pods
+	// Pending returns the servers and tasks of the agent that are not ready.
+	Pending func() []string
+	// Routing and BGP ask the kernel and the sessions when a client wants to know, so snapshots do not have them. Routing is nil for an
+	// agent without a datastore, and BGP if the node never announces routes.
+	Routing Routing
+	BGP     BGP
 }
 
-// API is the task that serves the agent's API and metrics; see package api. On the unix socket it serves root and the members of one
+// API serves the agent's API and metrics; see package api. On the unix socket it serves root and the members of one
 // group, over TLS all clients with a certificate of the configured authority.
 type API struct {
 	APIConfig
-	ready   chan struct{}
 	closing chan struct{} // closed when the server is about to end
 }
 
 // NewAPI makes an API.
 func NewAPI(c APIConfig) *API {
-	c.Registry.MustRegister(newMetrics(c.Ledger))
-	return &API{APIConfig: c, ready: make(chan struct{}), closing: make(chan struct{})}
+	c.Registry.MustRegister(newMetrics(c.Ledger, c.State))
+	return &API{APIConfig: c, closing: make(chan struct{})}
 }
 
-func (s *API) String() string { return "api" }
-
-// Ready is closed when the API is served.
-func (s *API) Ready() <-chan struct{} { return s.ready }
-
-// Run serves until ctx ends. If that fails, it tries again.
-func (s *API) Run(ctx context.Context) error {
+// Serve serves until ctx ends, and calls ready when clients can connect to the socket. If that fails, it tries again.
+func (s *API) Serve(ctx context.Context, ready func()) error {
 	server := &http.Server{
 		Handler: s.handler(), ReadHeaderTimeout: 5 * time.Second, IdleTimeout: 2 * time.Minute,
 		ErrorLog: slog.NewLogLogger(s.Log.Handler(), slog.LevelWarn),
 	}
 	server.RegisterOnShutdown(func() { close(s.closing) }) // ends those who follow events
-	ready := sync.OnceFunc(func() { close(s.ready) })
 	var servers sync.WaitGroup
 	servers.Go(func() {
 		event.Retry(ctx, s.Log, "the API is not served", func(ctx context.Context, started func()) error {
@@ -141,14 +118,14 @@ func (s *API) serveLocal(ctx context.Context, server *http.Server, started func(
 			return fmt.Errorf("api.group: %w", err)
 		}
 	}
-	l, err := listenUnix(path, gid, func(c net.ListenConfig) (net.Listener, error) { return c.Listen(ctx, "unix", path) })
+	l, err := listenUnix(ctx, path, gid)
 	if err != nil {
 		return err
 	}
 	started()
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(func() error { return server.Serve(l) })
-	group.Go(func() error { return watchSockets(ctx, path) })
+	group.Go(func() error { return watchSocket(ctx, path) })
 	<-ctx.Done()
 	l.Close()
 	return group.Wait()
@@ -180,8 +157,12 @@ func (s *API) handler() http.Handler {
 		write(w, code, status)
 	})
 	mux.HandleFunc("GET /v1/status", func(w http.ResponseWriter, r *http.Request) { write(w, http.StatusOK, s.status(r.Context())) })
-	mux.HandleFunc("GET /v1/segments", func(w http.ResponseWriter, _ *http.Request) { write(w, http.StatusOK, s.Segments.Segments()) })
-	mux.HandleFunc("GET /v1/isolations", func(w http.ResponseWriter, _ *http.Request) { write(w, http.StatusOK, s.Isolations.Isolations()) })
+	mux.HandleFunc("GET /v1/segments", func(w http.ResponseWriter, _ *http.Request) {
+		write(w, http.StatusOK, append([]api.Segment{}, cmp.Or(s.State.Snapshot().Segments, &state.Segments{}).All...))
+	})
+	mux.HandleFunc("GET /v1/isolations", func(w http.ResponseWriter, _ *http.Request) {
+		write(w, http.StatusOK, append([]api.Isolation{}, cmp.Or(s.State.Snapshot().Policies, &state.Policies{}).Isolations...))
+	})
 	mux.HandleFunc("GET /v1/peers", func(w http.ResponseWriter, r *http.Request) {
 		peers := []api.Peer{}
 		if s.Routing != nil {
@@ -198,18 +179,6 @@ func (s *API) handler() http.Handler {
 		write(w, http.StatusOK, status)
 	})
 	mux.HandleFunc("GET /v1/events", s.events)
-	mux.HandleFunc("GET /v1/pods/{namespace}/{name}/networks", func(w http.ResponseWriter, r *http.Request) {
-		if s.Pods == nil {
-			write(w, http.StatusServiceUnavailable, api.Error{Error: "the agent of this node has no Kubernetes datastore"})
-			return
-		}
-		networks, err := s.Pods.PodNetworks(r.Context(), r.PathValue("namespace")+"/"+r.PathValue("name"), r.FormValue("uid"))
-		if err != nil {
-			write(w, http.StatusServiceUnavailable, api.Error{Error: err.Error()})
-			return
-		}
-		write(w, http.StatusOK, networks)
-	})
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.TLS != nil {
 			end, c := time.Now().Add(remoteTimeout), http.NewResponseController(w)
@@ -236,26 +205,32 @@ func (s *API) bgp(ctx context.Context) *api.BGP {
 }
 
 func (s *API) status(ctx context.Context) api.Status {
-	out := api.Status{Node: s.Node, Hostname: s.Hostname, Version: s.Version, Pending: s.Pending()}
+	now := s.State.Snapshot()
+	out := api.Status{Node: s.Node, Hostname: s.Hostname, Version: s.Version, Pending: s.Pending(), Problems: now.Problems}
 	out.Ready = len(out.Pending) == 0
 	if _, err := s.Ledger.ID(ctx); err != nil {
 		out.Ledger = err.Error()
 	}
-	if s.Datastore != nil {
-		if err := s.Datastore(); err != nil {
-			out.Datastore = err.Error()
-		}
+	switch {
+	case now.Membership == nil && now.Cluster.Configured:
+		out.Datastore = "the agent has just started"
+	case now.Membership != nil && now.Membership.Reason != "":
+		out.Datastore = now.Membership.Reason
+	case now.Cluster.Err != nil:
+		out.Datastore = now.Cluster.Err.Error()
 	}
-	if s.Pods != nil {
-		if err := s.Pods.CheckConf(); err != nil {
-			out.CNIConf = err.Error()
-		}
+	if now.CNIConf != nil {
+		out.CNIConf = now.CNIConf.Missing
 	}
 	if b := s.bgp(ctx); b != nil {
 		out.Drained = b.Drained
 	}
 	if s.Routing != nil {
-		r := s.Routing.Status()
+		r, rules := s.Routing.Status(), cmp.Or(now.Firewall, &state.Firewall{})
+		r.RulesError, r.BlockingChains = rules.Reason, append([]api.BlockingChain{}, rules.BlockingChains...)
+		for i, n := range r.Networks {
+			r.Networks[i].Masquerade = rules.Masquerade[n.Name]
+		}
 		out.Routing = &r
 	}
 	return out

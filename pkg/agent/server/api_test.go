@@ -15,6 +15,8 @@ import (
 	"path/filepath"
 	"regexp"
 	"strings"
+	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -29,6 +31,8 @@ import (
 	"github.com/underlay-cni/underlay/pkg/agent/api"
 	"github.com/underlay-cni/underlay/pkg/agent/config"
 	"github.com/underlay-cni/underlay/pkg/agent/event"
+	"github.com/underlay-cni/underlay/pkg/agent/state"
+	"github.com/underlay-cni/underlay/pkg/agent/state/statetest"
 	"github.com/underlay-cni/underlay/pkg/testutil"
 )
 
@@ -39,25 +43,53 @@ func must(t testing.TB, err error) {
 	}
 }
 
-// state returns fixed states of the agent's tasks.
-type state struct {
+// tasks returns fixed states of the agent's tasks.
+type tasks struct {
 	pending   []string
-	datastore error
+	datastore atomic.Pointer[string]
 }
 
-func (*state) Segments() []api.Segment { return []api.Segment{{VNI: 7}} }
-func (*state) Status() api.Routing     { return api.Routing{RulesError: "the kernel has no nftables"} }
+var isolations = []api.Isolation{{Network: "lan", Container: "c", IfName: "eth0", Ingress: []string{"default/db"}}}
 
-func (*state) Isolations() []api.Isolation {
-	return []api.Isolation{{Network: "lan", Container: "c", IfName: "eth0", Ingress: []string{"default/db"}}}
+func (*tasks) Schedule() state.Schedule { return state.Schedule{Name: "all", On: state.PluginStep} }
+
+func (s *tasks) Sync(context.Context, *state.Snapshot) (out state.Status, err error) {
+	out.Results = state.Results{
+		Segments: &state.Segments{All: []api.Segment{{VNI: 7}}}, Policies: &state.Policies{Isolations: isolations},
+		Firewall:   &state.Firewall{Reason: "refused", Masquerade: map[string]bool{"pods": true}},
+		Membership: &state.Membership{},
+	}
+	if reason := s.datastore.Load(); reason != nil {
+		out.Membership.Reason = *reason
+	}
+	out.Problem("Broken", "it is broken", "mend it")
+	return out, nil
 }
 
-func (*state) Peers(network string) []api.Peer {
+func (*tasks) Status() api.Routing {
+	return api.Routing{Networks: []api.RoutingNetwork{{Name: "pods"}}}
+}
+
+func (*tasks) Peers(network string) []api.Peer {
 	return []api.Peer{{Network: network, Node: "n2", State: api.PeerDirect, Address: netip.MustParseAddr("192.0.2.2")}}
 }
 
+// serve runs a server until the test ends, and waits until it is ready.
+func serve(t *testing.T, server func(context.Context, func()) error) {
+	t.Helper()
+	ready := make(chan struct{})
+	var running sync.WaitGroup
+	t.Cleanup(running.Wait)
+	running.Go(func() {
+		if err := server(t.Context(), sync.OnceFunc(func() { close(ready) })); err != nil {
+			t.Error(err)
+		}
+	})
+	<-ready
+}
+
 // start serves a ledger with one address.
-func start(t *testing.T, s *state, change func(*APIConfig)) (*API, *api.Client) {
+func start(t *testing.T, s *tasks, change func(*APIConfig)) (*API, *api.Client) {
 	t.Helper()
 	testutil.RequireRoot(t)
 	dir := t.TempDir()
@@ -68,14 +100,15 @@ func start(t *testing.T, s *state, change func(*APIConfig)) (*API, *api.Client) 
 	_, err = l.Ledger.Allocate(t.Context(), ipam.AllocateRequest{Attachment: ipam.AttachmentID{Network: "lan", ContainerID: "c", IfName: "eth0"}, Pool: conf.Pool})
 	must(t, err)
 	reg, log := prometheus.NewRegistry(), slog.New(slog.DiscardHandler)
-	c := APIConfig{Config: config.Config{Node: "n1", Hostname: "h1", RunDir: l.RunDir()}, Version: "v1", Ledger: l, Log: log, Events: event.NewLog(log, reg), Registry: reg,
-		Pending: func() []string { return s.pending }, Segments: s, Isolations: s, Datastore: func() error { return s.datastore }, Routing: s}
+	store, _ := statetest.Run(t, state.Config{Ledger: l.Ledger}, s)
+	must(t, store.Wait(t.Context(), func(now *state.Snapshot) bool { return len(now.Pending) == 0 && now.Ledger.ID != "" }))
+	c := APIConfig{Config: config.Config{Node: "n1", Hostname: "h1", RunDir: l.RunDir()}, Version: "v1", Ledger: l.Ledger, State: store, Log: log, Events: event.NewLog(log, reg), Registry: reg,
+		Pending: func() []string { return s.pending }, Routing: s}
 	if change != nil {
 		change(&c)
 	}
 	server := NewAPI(c)
-	testutil.RunTasks(t, server)
-	<-server.Ready()
+	serve(t, server.Serve)
 	a := api.NewClient(l.RunDir())
 	t.Cleanup(a.Close)
 	return server, a
@@ -85,11 +118,12 @@ var netips = cmpopts.EquateComparable(netip.Addr{}, netip.Prefix{})
 
 func TestAPI(t *testing.T) {
 	t.Parallel()
-	s := &state{}
+	s := &tasks{}
 	server, c := start(t, s, nil)
 	ctx := t.Context()
-	routing := s.Status()
-	want := api.Status{Node: "n1", Hostname: "h1", Version: "v1", Ready: true, Routing: &routing}
+	routing := api.Routing{RulesError: "refused", Networks: []api.RoutingNetwork{{Name: "pods", Masquerade: true}}}
+	want := api.Status{Node: "n1", Hostname: "h1", Version: "v1", Ready: true, Routing: &routing,
+		Problems: []api.Problem{{Task: "all", Name: "Broken", Message: "it is broken", Fix: "mend it"}}}
 	got, err := c.Status(ctx)
 	if diff := cmp.Diff(want, got, netips, cmpopts.EquateEmpty()); diff != "" || err != nil {
 		t.Errorf("status: %v (-want +got):\n%s", err, diff)
@@ -98,8 +132,8 @@ func TestAPI(t *testing.T) {
 	if diff := cmp.Diff(s.Peers("pods"), peers, netips); diff != "" || err != nil {
 		t.Errorf("peers: %v (-want +got):\n%s", err, diff)
 	}
-	isolations, err := c.Isolations(ctx)
-	if diff := cmp.Diff(s.Isolations(), isolations); diff != "" || err != nil {
+	isolated, err := c.Isolations(ctx)
+	if diff := cmp.Diff(isolations, isolated); diff != "" || err != nil {
 		t.Errorf("isolations: %v (-want +got):\n%s", err, diff)
 	}
 	segments, err := c.Segments(ctx)
@@ -124,7 +158,10 @@ func TestAPI(t *testing.T) {
 		t.Errorf("events: %v, %v", texts, err)
 	}
 
-	s.pending, s.datastore = []string{"routing"}, errors.New("no route to host")
+	s.pending = []string{"routing"}
+	s.datastore.Store(new("no route to host"))
+	server.State.Notify()
+	must(t, server.State.Wait(ctx, func(now *state.Snapshot) bool { return now.Membership.Reason != "" }))
 	if got, err := c.Status(ctx); err != nil || got.Ready || got.Datastore != "no route to host" || len(got.Pending) != 1 {
 		t.Errorf("status while not ready: %+v, %v", got, err)
 	}
@@ -168,7 +205,7 @@ func TestNoAgent(t *testing.T) {
 // TestUnusableLedger: the agent reports an unusable ledger and is not ready.
 func TestUnusableLedger(t *testing.T) {
 	t.Parallel()
-	server, c := start(t, &state{}, nil)
+	server, c := start(t, &tasks{}, nil)
 	must(t, os.Remove(server.RunDir+".lock"))
 	must(t, os.Mkdir(server.RunDir+".lock", 0o700))
 	if s, err := c.Status(t.Context()); err != nil || !strings.Contains(s.Ledger, "run.lock") {
@@ -199,7 +236,7 @@ func gauge(t *testing.T, server *API, name string) (sum float64) {
 // TestLockedLedger: if a process does not release the lock of the ledger, the metrics say so before Prometheus gives up, after ten seconds.
 func TestLockedLedger(t *testing.T) {
 	t.Parallel()
-	server, _ := start(t, &state{}, nil)
+	server, _ := start(t, &tasks{}, nil)
 	f, err := os.Open(server.RunDir + ".lock")
 	must(t, err)
 	defer f.Close()
@@ -212,8 +249,8 @@ func TestLockedLedger(t *testing.T) {
 // TestExpired: neither the metrics nor the description of the ledger count an address whose cooldown is over.
 func TestExpired(t *testing.T) {
 	t.Parallel()
-	server, _ := start(t, &state{}, nil) // with one address
-	l, at := server.Ledger.Ledger, ipam.AttachmentID{Network: "lan", ContainerID: "old", IfName: "eth0"}
+	server, _ := start(t, &tasks{}, nil) // with one address
+	l, at := server.Ledger, ipam.AttachmentID{Network: "lan", ContainerID: "old", IfName: "eth0"}
 	conf, err := ipam.Load([]byte(`{"subnet":"192.0.2.0/24"}`), "lan", nil)
 	must(t, err)
 	conf.Pool.Cooldown = time.Microsecond
@@ -241,7 +278,7 @@ func TestRemote(t *testing.T) {
 	file := func(name string) string { return filepath.Join(dir, name) }
 	busy, err := net.Listen("tcp", address)
 	must(t, err)
-	server, _ := start(t, &state{}, func(c *APIConfig) {
+	server, _ := start(t, &tasks{}, func(c *APIConfig) {
 		c.APIListen, c.APITLS = netip.MustParseAddrPort(address), config.TLS{CAFile: file("ca.pem"), CertFile: file("server.pem"), KeyFile: file("server.key")}
 	})
 	must(t, busy.Close())
@@ -277,15 +314,11 @@ func TestRemote(t *testing.T) {
 // TestSocketsRemoved: after the run directory was deleted, the agent creates its sockets again.
 func TestSocketsRemoved(t *testing.T) {
 	t.Parallel()
-	server, c := start(t, &state{}, nil)
-	plugins := NewIPAM(server.RunDir, server.Log)
-	testutil.RunTasks(t, plugins)
-	<-plugins.Ready()
+	server, c := start(t, &tasks{}, nil)
+	serve(t, Plugins{RunDir: server.RunDir, State: server.State, Log: server.Log}.Serve)
 	must(t, os.RemoveAll(server.RunDir))
 	testutil.Eventually(t, "the API", func() bool { _, err := c.Segments(t.Context()); return err == nil })
-	for _, name := range []string{client.ClaimSocket, client.NotifySocket} {
-		testutil.Eventually(t, name, func() bool { _, err := os.Stat(filepath.Join(server.RunDir, name)); return err == nil })
-	}
+	testutil.Eventually(t, client.Socket, func() bool { _, err := os.Stat(filepath.Join(server.RunDir, client.Socket)); return err == nil })
 }
 
 // TestMetrics: without TLS, clients of the network get the metrics and nothing else.
@@ -293,8 +326,8 @@ func TestMetrics(t *testing.T) {
 	t.Parallel()
 	address, err := testutil.FreeAddr()
 	must(t, err)
-	server, _ := start(t, &state{}, nil)
-	testutil.RunTasks(t, NewMetrics(netip.MustParseAddrPort(address), server.Registry, server.Log))
+	server, _ := start(t, &tasks{}, nil)
+	serve(t, Metrics{netip.MustParseAddrPort(address), server.Registry, server.Log}.Serve)
 	for path, want := range map[string]string{"/metrics": "200 .*underlay_ledger_usable 1\n", "/v1/status": "404 ", "/healthz": "404 "} {
 		r, err := http.Get("http://" + address + path)
 		for errors.Is(err, unix.ECONNREFUSED) { // it has not begun yet

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"io/fs"
 	"net"
 	"net/netip"
@@ -17,12 +16,12 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// checkInterval is how often a server checks whether its unix sockets still exist.
+// checkInterval is how often a server checks whether its unix socket still exists.
 const checkInterval = 3 * time.Second
 
 // listenUnix creates a unix socket for root and, unless gid is -1, for the members of a group. It replaces the socket of an earlier
-// agent. open binds it to its path.
-func listenUnix[T io.Closer](path string, gid int, open func(net.ListenConfig) (T, error)) (l T, err error) {
+// agent.
+func listenUnix(ctx context.Context, path string, gid int) (l net.Listener, err error) {
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 		return l, err
 	}
@@ -35,7 +34,7 @@ func listenUnix[T io.Closer](path string, gid int, open func(net.ListenConfig) (
 		cerr := c.Control(func(fd uintptr) { err = unix.Fchmod(int(fd), 0o600) })
 		return errors.Join(cerr, err)
 	}}
-	if l, err = open(conf); err != nil || gid == -1 {
+	if l, err = conf.Listen(ctx, "unix", path); err != nil || gid == -1 {
 		return l, err
 	}
 	if err := errors.Join(os.Chown(path, 0, gid), os.Chmod(path, 0o660)); err != nil {
@@ -44,22 +43,17 @@ func listenUnix[T io.Closer](path string, gid int, open func(net.ListenConfig) (
 	return l, nil
 }
 
-// watchSockets returns when ctx ends, or an error when a socket has been removed or replaced.
-func watchSockets(ctx context.Context, paths ...string) error {
-	created := make([]os.FileInfo, len(paths))
-	for i, path := range paths {
-		created[i], _ = os.Stat(path)
-	}
+// watchSocket returns when ctx ends, or an error when the socket has been removed or replaced.
+func watchSocket(ctx context.Context, path string) error {
+	created, _ := os.Stat(path)
 	for {
 		select {
 		case <-ctx.Done():
 			return ctx.Err()
 		case <-time.After(checkInterval):
 		}
-		for i, path := range paths {
-			if now, err := os.Stat(path); err != nil || created[i] == nil || !os.SameFile(created[i], now) {
-				return fmt.Errorf("socket %s was removed or replaced", path)
-			}
+		if now, err := os.Stat(path); err != nil || created == nil || !os.SameFile(created, now) {
+			return fmt.Errorf("socket %s was removed or replaced", path)
 		}
 	}
 }

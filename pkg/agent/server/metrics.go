@@ -11,37 +11,28 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
-	"github.com/underlay-cni/underlay/ipam/client"
+	"github.com/underlay-cni/underlay/ipam/ledger"
 	"github.com/underlay-cni/underlay/pkg/agent/event"
+	"github.com/underlay-cni/underlay/pkg/agent/state"
 )
 
-// Metrics is a task of the agent: it serves the metrics, and nothing else, without TLS.
+// Metrics serves the metrics, and nothing else, without TLS.
 type Metrics struct {
-	listen   netip.AddrPort
-	registry *prometheus.Registry
-	log      *slog.Logger
-	ready    chan struct{}
+	Listen   netip.AddrPort
+	Registry *prometheus.Registry
+	Log      *slog.Logger
 }
 
-// NewMetrics makes the server of an address.
-func NewMetrics(listen netip.AddrPort, r *prometheus.Registry, log *slog.Logger) *Metrics {
-	return &Metrics{listen: listen, registry: r, log: log, ready: make(chan struct{})}
-}
-
-func (s *Metrics) String() string { return "metrics" }
-
-// Ready is closed at once: addresses for containers are more important than metrics.
-func (s *Metrics) Ready() <-chan struct{} { return s.ready }
-
-// Run serves until ctx ends. It tries again while another program has the port.
-func (s *Metrics) Run(ctx context.Context) error {
-	close(s.ready)
+// Serve serves until ctx ends. It tries again while another program has the port. It calls ready at once: addresses for containers are
+// more important than metrics.
+func (s Metrics) Serve(ctx context.Context, ready func()) error {
+	ready()
 	mux := http.NewServeMux()
-	mux.Handle("GET /metrics", promhttp.HandlerFor(s.registry, promhttp.HandlerOpts{}))
-	server := &http.Server{Handler: mux, ReadTimeout: requestTimeout, WriteTimeout: remoteTimeout, IdleTimeout: 2 * time.Minute, ErrorLog: slog.NewLogLogger(s.log.Handler(), slog.LevelWarn)}
+	mux.Handle("GET /metrics", promhttp.HandlerFor(s.Registry, promhttp.HandlerOpts{}))
+	server := &http.Server{Handler: mux, ReadTimeout: requestTimeout, WriteTimeout: remoteTimeout, IdleTimeout: 2 * time.Minute, ErrorLog: slog.NewLogLogger(s.Log.Handler(), slog.LevelWarn)}
 	defer context.AfterFunc(ctx, func() { _ = server.Close() })()
-	event.Retry(ctx, s.log, "metrics are not served", func(ctx context.Context, started func()) error {
-		l, err := listenTCP(ctx, s.listen)
+	event.Retry(ctx, s.Log, "metrics are not served", func(ctx context.Context, started func()) error {
+		l, err := listenTCP(ctx, s.Listen)
 		if err != nil {
 			return fmt.Errorf("metricsListen: %w", err)
 		}
@@ -53,16 +44,18 @@ func (s *Metrics) Run(ctx context.Context) error {
 
 // metrics of the ledger, which is read for each scrape.
 type metrics struct {
-	ledger                               *client.Client
+	ledger                               *ledger.Ledger
+	state                                *state.Store
 	usable, addresses, attachments, size *prometheus.Desc
 }
 
-func newMetrics(l *client.Client) *metrics {
+func newMetrics(l *ledger.Ledger, s *state.Store) *metrics {
 	desc := func(name, help string, labels ...string) *prometheus.Desc {
 		return prometheus.NewDesc("underlay_"+name, help, labels, nil)
 	}
 	return &metrics{
 		ledger:      l,
+		state:       s,
 		usable:      desc("ledger_usable", "1 if the ledger can be read."),
 		addresses:   desc("addresses", "Addresses that are not free, by pool and state.", "pool", "state"),
 		attachments: desc("attachments", "Attachments, by network.", "network"),
@@ -86,7 +79,7 @@ func (m *metrics) Collect(ch chan<- prometheus.Metric) {
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()
 	addresses, err := m.ledger.Addresses(ctx)
-	attachments, aerr := m.ledger.Attachments(ctx, "")
+	read, aerr := m.state.ReadLedger(ctx)
 	info, ierr := m.ledger.Info(ctx)
 	if err != nil || aerr != nil || ierr != nil {
 		gauge(m.usable, 0)
@@ -100,7 +93,7 @@ func (m *metrics) Collect(ch chan<- prometheus.Metric) {
 			byState[[2]string{r.Pool, string(r.State)}]++
 		}
 	}
-	for _, a := range attachments {
+	for _, a := range read.Ledger.Attachments {
 		byNetwork[a.Attachment.Network]++
 	}
 	for k, n := range byState {

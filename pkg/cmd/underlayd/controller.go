@@ -8,6 +8,7 @@ import (
 	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/pkg/agent/blocks"
 	"github.com/underlay-cni/underlay/pkg/agent/config"
+	"github.com/underlay-cni/underlay/pkg/agent/kube"
 	"github.com/underlay-cni/underlay/pkg/agent/pods"
 )
 
@@ -27,10 +28,10 @@ func runController(ctx context.Context, c config.Config, log *slog.Logger) (err 
 		return err
 	}
 	cache := datastore.NewCache(backend)
-	objects, err := pods.New(pods.Config{REST: conf, Log: log, Cache: cache})
+	objects, err := kube.New(conf, "", log)
 	if err != nil {
 		return err
 	}
-	blocks.NewLeader(backend, cache, log, objects).Run(ctx, c.Hostname)
+	blocks.NewLeader(backend, cache, log, &pods.Task{Client: objects, Cache: cache}).Run(ctx, c.Hostname)
 	return nil
 }

@@ -11,7 +11,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"flag"
 	"fmt"
 	"io"
 	"log/slog"
@@ -19,8 +18,10 @@ import (
 	"os/signal"
 	"runtime/debug"
 
+	"github.com/spf13/cobra"
 	"golang.org/x/sys/unix"
 
+	"github.com/underlay-cni/underlay/pkg/agent"
 	"github.com/underlay-cni/underlay/pkg/agent/config"
 )
 
@@ -38,86 +39,126 @@ func main() {
 // run runs underlayd until ctx ends. It returns the exit status: 0 after a signal to stop, 1 when it failed, 2 when the command line
 // or the configuration is wrong. stderr takes the log.
 func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
-	flags := flag.NewFlagSet("underlayd", flag.ContinueOnError)
-	flags.SetOutput(stderr)
-	file := flags.String("config", config.DefaultFile, "`file` to read; the default one may be missing")
-	check := flags.Bool("check", false, "check the configuration and exit")
-	remove := flags.Bool("remove", false, "remove the routes, VXLAN devices and nftables table of the agent from the host and withdraw its BGP routes, and exit")
-	clean := flags.Bool("clean", false, "remove underlay from a node of a Kubernetes cluster when no pod is attached any more, and wait for a signal; with -check, say by the exit status whether it is removed")
-	controller := flags.Bool("controller", false, "run the controller of a Kubernetes cluster instead of the agent of a node")
-	install := flags.String("install", "", "first copy the plugins of the container image to a `folder`; the agent ends when they are deleted, so that it is started again")
-	printVersion := flags.Bool("version", false, "print the version and exit")
-	switch err := flags.Parse(args); {
-	case errors.Is(err, flag.ErrHelp):
+	a := &app{}
+	root := a.rootCommand()
+	root.SetArgs(args)
+	root.SetOut(stdout)
+	root.SetErr(stderr)
+	err := root.ExecuteContext(ctx)
+	if err == nil {
 		return 0
-	case err != nil:
-		return 2
-	case flags.NArg() > 0:
-		fmt.Fprintf(stderr, "underlayd: unknown argument %q\n", flags.Arg(0))
-		return 2
-	case *printVersion:
-		fmt.Fprintln(stdout, "underlayd", version())
-		return 0
-	case *install != "":
-		if err := installPlugins(imagePlugins, *install); err != nil {
-			fmt.Fprintf(stderr, "underlayd: install: %v\n", err)
-			return 1
-		}
 	}
-	c, err := config.Read(*file)
-	if err == nil && *check {
-		if err = c.CheckFiles(); err != nil {
-			err = fmt.Errorf("%s: %w", *file, err)
-		}
-	}
-	if err != nil {
-		fmt.Fprintf(stderr, "underlayd: %v\n", err)
+	fmt.Fprintf(stderr, "underlayd: %v\n", err)
+	if a.log == nil {
 		return 2
 	}
-	if *clean {
-		c.CNIConfDir, c.CNIBinDir = cmp.Or(c.CNIConfDir, "/etc/cni/net.d"), "/opt/cni/bin"
-	}
-	if *check {
-		if *clean && !isClean(c) {
-			fmt.Fprintln(stderr, "underlayd: the node still has underlay")
-			return 1
-		}
-		return 0
-	}
-	log := slog.New(slog.NewTextHandler(stderr, nil))
-	if *remove {
-		if err := uninstall(ctx, c, log); err != nil {
-			fmt.Fprintf(stderr, "underlayd: remove: %v\n", err)
-			return 1
-		}
-		return 0
-	}
-	if *clean {
-		if err = cleanNode(ctx, c, log); err == nil {
-			<-ctx.Done()
-		}
-	} else if *controller {
-		err = runController(ctx, c, log)
-	} else {
-		var a *agent
-		if a, err = newAgent(c, log); err == nil {
-			if *install != "" {
-				a.tasks = append(a.tasks, installation{from: imagePlugins, to: *install, mounted: []string{c.CNIConfDir, c.DataDir}})
-			}
-			err = a.run(ctx)
-		}
-	}
-	if err != nil {
-		log.Error("exiting", "err", err)
-		return 1
-	}
-	return 0
+	return 1
 }
 
-// version is that of the module, as the Go command has recorded it.
-func version() string {
-	if info, ok := debug.ReadBuildInfo(); ok {
-		return info.Main.Version
+// app has the flags that all commands share.
+type app struct {
+	file  string
+	level slog.Level
+	// log is set once the command line and the configuration have been accepted.
+	log *slog.Logger
+}
+
+// with returns the function of a command that needs the configuration.
+func (a *app) with(f func(context.Context, config.Config) error) func(*cobra.Command, []string) error {
+	return func(cmd *cobra.Command, _ []string) error {
+		c, err := config.Read(a.file)
+		if err != nil {
+			return err
+		}
+		a.log = slog.New(slog.NewTextHandler(cmd.ErrOrStderr(), &slog.HandlerOptions{Level: a.level}))
+		return f(cmd.Context(), c)
 	}
-	return "unknown"
+}
+
+func (a *app) rootCommand() *cobra.Command {
+	var install string
+	var controller bool
+	root := &cobra.Command{
+		Use:   "underlayd",
+		Short: "Run the agent of this node",
+		Args:  cobra.NoArgs, SilenceErrors: true, SilenceUsage: true,
+		CompletionOptions: cobra.CompletionOptions{DisableDefaultCmd: true},
+		RunE: a.with(func(ctx context.Context, c config.Config) error {
+			if controller {
+				return runController(ctx, c, a.log)
+			}
+			if install != "" {
+				if err := agent.Install(install); err != nil {
+					return fmt.Errorf("install: %w", err)
+				}
+			}
+			return agent.Run(ctx, c, install, a.log)
+		}),
+	}
+	root.PersistentFlags().StringVar(&a.file, "config", config.DefaultFile, "`file` to read; the default one may be missing")
+	root.PersistentFlags().TextVar(&a.level, "log-level", slog.LevelInfo, "lowest `level` that is logged: debug, info, warn or error")
+	root.Flags().StringVar(&install, "install", "",
+		"first copy the plugins of the container image to a `folder`; the agent ends when they are deleted, so that it is started again")
+	root.Flags().BoolVar(&controller, "controller", false, "run the controller of a Kubernetes cluster instead of the agent of a node")
+	root.AddCommand(a.checkCommand(), a.cleanCommand(), &cobra.Command{
+		Use:   "remove",
+		Short: "Remove the routes, VXLAN devices and nftables table of the agent from the host, and withdraw its BGP routes",
+		Args:  cobra.NoArgs,
+		RunE:  a.with(func(ctx context.Context, c config.Config) error { return agent.Remove(ctx, c, a.log) }),
+	}, &cobra.Command{
+		Use:   "version",
+		Short: "Print the version",
+		Args:  cobra.NoArgs,
+		Run:   func(cmd *cobra.Command, _ []string) { fmt.Fprintln(cmd.OutOrStdout(), "underlayd", agent.Version()) },
+	})
+	return root
+}
+
+func (a *app) checkCommand() *cobra.Command {
+	return &cobra.Command{
+		Use:   "check",
+		Short: "Check the configuration, and the certificates and passwords that it names",
+		Args:  cobra.NoArgs,
+		RunE: func(*cobra.Command, []string) error {
+			c, err := config.Read(a.file)
+			if err != nil {
+				return err
+			}
+			if err := c.CheckFiles(); err != nil {
+				return fmt.Errorf("%s: %w", a.file, err)
+			}
+			return nil
+		},
+	}
+}
+
+func (a *app) cleanCommand() *cobra.Command {
+	folders := func(c config.Config) config.Config {
+		c.CNIConfDir, c.CNIBinDir = cmp.Or(c.CNIConfDir, "/etc/cni/net.d"), "/opt/cni/bin"
+		return c
+	}
+	clean := &cobra.Command{
+		Use:   "clean",
+		Short: "Remove underlay from a node of Kubernetes when no pod is attached any more, and wait for a signal",
+		Args:  cobra.NoArgs,
+		RunE: a.with(func(ctx context.Context, c config.Config) error {
+			err := agent.Clean(ctx, folders(c), a.log)
+			if err == nil {
+				<-ctx.Done()
+			}
+			return err
+		}),
+	}
+	clean.AddCommand(&cobra.Command{
+		Use:   "status",
+		Short: "Say by the exit status whether underlay is removed from this node",
+		Args:  cobra.NoArgs,
+		RunE: a.with(func(_ context.Context, c config.Config) error {
+			if !agent.IsClean(folders(c)) {
+				return errors.New("the node still has underlay")
+			}
+			return nil
+		}),
+	})
+	return clean
 }

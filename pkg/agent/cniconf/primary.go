@@ -1,0 +1,71 @@
+package cniconf
+
+import (
+	"fmt"
+	"path/filepath"
+	"slices"
+
+	"github.com/underlay-cni/underlay/ipam/datastore"
+	"github.com/underlay-cni/underlay/pkg/agent/kube"
+	"github.com/underlay-cni/underlay/pkg/agent/state"
+)
+
+// writeConf writes the configuration of the pods' primary network with the plugin underlay-networks. If that is a network of underlay, it
+// does so as soon as the datastore has it. The kubelet reports the Node as ready from then on.
+func (t *Task) writeConf(c state.Cluster) error {
+	switch {
+	case t.Dir == "":
+		return nil
+	case t.PrimaryNetwork == "":
+		return chainOther(t.Dir)
+	case !c.Synced:
+		return nil
+	}
+	networks := c.Networks
+	i := slices.IndexFunc(networks, func(n datastore.Network) bool { return n.Name == t.PrimaryNetwork })
+	if i < 0 {
+		return fmt.Errorf("primaryNetwork: there is no network %q yet; see: kubectl get unet", t.PrimaryNetwork)
+	}
+	if n := networks[i]; !n.IsRouted() && len(n.Services) == 0 {
+		return fmt.Errorf("primaryNetwork: network %q of type %s cannot be the primary network of pods: it needs services, and type macvlan or ipvlan", n.Name, n.Type)
+	}
+	first, err := primaryConf(networks[i])
+	if err != nil {
+		return err
+	}
+	own, _ := readConflist(filepath.Join(t.Dir, ownFile)) // there may be none yet
+	return writeOwn(t.Dir, own, first)
+}
+
+// checkConf returns an error if the folder Dir has no network configuration: the container runtime may read another folder.
+func (t *Task) checkConf() error {
+	if t.Dir == "" || t.PrimaryNetwork != "" {
+		return nil
+	}
+	if files, err := confFiles(t.Dir); err != nil || len(files) > 0 {
+		return err
+	}
+	_, err := otherNetwork(t.Dir)
+	return err
+}
+
+// primaryConf returns the configuration of a network as the primary network of pods. hostPort needs the plugin portmap of
+// containernetworking/plugins, which the agent's pod installs with those of underlay.
+func primaryConf(n datastore.Network) (conflist, error) {
+	first := kube.Object{"type": "underlay-hostgw", "ipMasq": true, "capabilities": kube.Object{"bandwidth": true}}
+	kube.SetGuard(first, n)
+	if !n.IsRouted() {
+		first = kube.LinkConf(n)
+	}
+	first["ipam"] = kube.Object{"type": "underlay", "pool": n.Pool, "poolAnnotation": true}
+	plugins := []kube.Object{first}
+	if n.Type == datastore.VXLAN {
+		plugins = append(plugins, kube.Object{"type": "underlay-vxlan", "mode": "routed"})
+	}
+	plugins = append(plugins, kube.Object{"type": "underlay-portmap", "capabilities": kube.Object{"portMappings": true}})
+	text, err := kube.MarshalConf(n.Name, plugins)
+	if err != nil {
+		return conflist{}, err
+	}
+	return parseConflist(text)
+}

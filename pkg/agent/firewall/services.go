@@ -1,0 +1,55 @@
+package firewall
+
+import (
+	"net/netip"
+	"slices"
+
+	"github.com/underlay-cni/underlay/ipam"
+	"github.com/underlay-cni/underlay/pkg/agent/state"
+	"github.com/underlay-cni/underlay/pkg/link"
+	"github.com/underlay-cni/underlay/pkg/nftables"
+	"github.com/underlay-cni/underlay/pkg/rtnl"
+)
+
+// addServices adds the rules by which pods reach Services through this host. They do not depend on pods, so that they are there before the
+// first one.
+func addServices(r *nftables.Ruleset, networks []state.Network, h rtnl.HostState) {
+	vlans := []int{0}
+	for _, n := range networks {
+		services, _ := ipam.ParsePrefixes("", n.Services) // the datastore has validated them
+		r.Services, r.ServiceClients = append(r.Services, services...), append(r.ServiceClients, n.Prefixes...)
+		if !slices.Contains(vlans, n.VLAN) {
+			vlans = append(vlans, n.VLAN)
+		}
+	}
+	if len(networks) == 0 {
+		return
+	}
+	for _, l := range h.Links {
+		for _, vlan := range vlans {
+			name := l.Name
+			if vlan != 0 {
+				name = link.VLANName(l.Name, vlan)
+				if _, hasAddress := h.Link(name); hasAddress {
+					continue
+				}
+			}
+			for _, family := range []netip.Addr{netip.IPv4Unspecified(), netip.IPv6Unspecified()} {
+				if a, ok := hostAddrFor(l.Addrs, r.ServiceClients, family); ok {
+					r.HostShims = append(r.HostShims, nftables.HostShim{Name: link.ShimName(name), Address: a})
+				}
+			}
+		}
+	}
+}
+
+// hostAddrFor returns the address of an interface that its containers know: one in a subnet of theirs, if there is one. family is
+// 0.0.0.0 or ::.
+func hostAddrFor(own []rtnl.Addr, containers []netip.Prefix, family netip.Addr) (netip.Addr, bool) {
+	for _, p := range containers {
+		if a, ok := link.HostAddr(own, p.Addr()); ok && p.Contains(a) && a.Is4() == family.Is4() {
+			return a, true
+		}
+	}
+	return link.HostAddr(own, family)
+}

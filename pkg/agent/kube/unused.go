@@ -1,0 +1,77 @@
+package kube
+
+import (
+	"fmt"
+	"strings"
+
+	networkingv1 "k8s.io/api/networking/v1"
+
+	"github.com/underlay-cni/underlay/ipam"
+	"github.com/underlay-cni/underlay/ipam/client"
+	"github.com/underlay-cni/underlay/pkg/agent/policy"
+)
+
+// unusedPolicy is a valid policy that does not apply to a network that it names, or that names none.
+type unusedPolicy struct {
+	policy *networkingv1.NetworkPolicy
+	note   string
+}
+
+// reportUnused has events recorded about such policies. So that not every node reports each of them, it looks only at the
+// namespaces that have pods on this node.
+func (p *Policies) reportUnused(attachments []ipam.AttachmentRecord) {
+	namespaces, attached := make(map[string]bool), make(map[string]bool)
+	for _, pod := range p.local {
+		namespaces[pod.Namespace] = true
+	}
+	for _, a := range attachments {
+		if a.Attachment.IfName != client.PrimaryInterface {
+			attached[a.Attachment.Network] = true
+		}
+	}
+	report := func(n *decodedPolicy, format string, args ...any) {
+		if !namespaces[n.Namespace] {
+			return
+		}
+		select {
+		case p.unused <- unusedPolicy{n.NetworkPolicy, fmt.Sprintf(format, args...)}:
+		default: // the next sync reports it
+		}
+	}
+	for _, o := range p.policies.GetStore().List() {
+		n := o.(*decodedPolicy)
+		if _, ok := policy.For(n.Annotations); ok {
+			report(n, "It applies to the primary network of pods, whatever the annotation %s says; "+
+				"for other networks, write a MultiNetworkPolicy", policy.ForAnnotation)
+		}
+	}
+	for _, o := range p.multi.GetStore().List() {
+		n := o.(*decodedPolicy)
+		definitions, _ := policy.For(n.Annotations)
+		var missing []string
+		for _, name := range definitions {
+			if !p.isNetwork(name, n.Namespace, attached) {
+				missing = append(missing, name)
+			}
+		}
+		switch {
+		case len(definitions) == 0:
+			report(n, "It applies to no network; name them in the annotation %s", policy.ForAnnotation)
+		case len(missing) > 0:
+			report(n, "The annotation %s names %s, but there is no such secondary network; see: kubectl get net-attach-def -A",
+				policy.ForAnnotation, strings.Join(missing, ", "))
+		}
+	}
+}
+
+// isNetwork reports whether a NetworkAttachmentDefinition exists, or pods are on a secondary network of its name. attached
+// are the secondary networks of this node.
+func (p *Policies) isNetwork(definition, namespace string, attached map[string]bool) bool {
+	for name := range p.namesOf(definition, namespace) {
+		if attached[name] || len(p.remote[name]) > 0 {
+			return true
+		}
+	}
+	_, exists, _ := p.client.Definitions.GetStore().GetByKey(definitionKey(definition, namespace))
+	return exists
+}

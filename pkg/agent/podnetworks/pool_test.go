@@ -1,0 +1,113 @@
+package podnetworks
+
+import (
+	"encoding/json"
+	"fmt"
+	"strings"
+	"testing"
+
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+
+	"github.com/underlay-cni/underlay/ipam/datastore"
+	"github.com/underlay-cni/underlay/ipam/datastore/datastoretest"
+	"github.com/underlay-cni/underlay/pkg/agent/kube/kubetest"
+	"github.com/underlay-cni/underlay/pkg/agent/state/statetest"
+)
+
+func TestCheckChoice(t *testing.T) {
+	t.Parallel()
+	pool := func(name, mode, subnet, more string) datastore.Pool {
+		return datastore.Pool{Meta: datastore.Meta{Name: name, UID: name},
+			PoolSpec: datastore.PoolSpec{Mode: mode, Ranges: [][]json.RawMessage{{json.RawMessage(`{"subnet": "` + subnet + `"` + more + `}`)}}}}
+	}
+	network := func(name, kind, pool string) datastore.Network {
+		return datastore.Network{Meta: datastore.Meta{Name: name, UID: name}, NetworkSpec: datastore.NetworkSpec{Type: kind, Pool: pool}}
+	}
+	tenant := pool("tenant", datastore.Flat, "192.0.2.0/24", "")
+	tenant.Tenant = "red"
+	pools := []datastore.Pool{
+		pool("lan", datastore.Flat, "192.0.2.0/24", `, "rangeStart": "192.0.2.100", "rangeEnd": "192.0.2.199"`),
+		pool("db", datastore.Flat, "192.0.2.0/24", `, "rangeStart": "192.0.2.50", "rangeEnd": "192.0.2.59"`),
+		pool("overlaps", datastore.Flat, "192.0.2.0/24", ""), pool("other", datastore.Flat, "198.51.100.0/24", ""), tenant,
+		pool("pods", datastore.Routed, "10.71.0.0/16", ""), pool("more", datastore.Routed, "10.72.0.0/16", ""), pool("vxlan", datastore.Routed, "10.73.0.0/16", ""),
+	}
+	networks := []datastore.Network{network("pods", datastore.HostGW, "pods"), network("more-pods", datastore.HostGW, "more"), network("vxlan", datastore.HostGW, "vxlan")}
+	networks[2].Type, networks[2].VNI = datastore.VXLAN, 7
+	for _, tt := range []struct{ chosen, own, want string }{
+		{"db", "lan", ""},
+		{"more", "pods", "more-pods"},
+		{"none", "lan", `there is no pool "none"; cluster administrators see all with: kubectl get ipp`},
+		{"overlaps", "lan", `pool "overlaps" is not ready: 192.0.2.1-192.0.2.254 overlaps pool "db", which is older`},
+		{"other", "lan", `pool "other" is on subnet 198.51.100.0/24, and pool "lan" of the network is not; create a Network for it`},
+		{"tenant", "lan", `pool "tenant" belongs to tenant "red", and pool "lan" of the network to tenant ""`},
+		{"db", "pods", `pool "db" is flat, and pool "pods" of the network is routed`},
+		{"vxlan", "pods", `pool "vxlan" has no routes: create a Network of type hostgw for it`},
+	} {
+		got, err := checkChoice(tt.chosen, tt.own, pools, networks)
+		if err != nil {
+			got = fmt.Sprint(err)
+		}
+		if got != tt.want {
+			t.Errorf("%s instead of %s: %s, want %s", tt.chosen, tt.own, got, tt.want)
+		}
+	}
+}
+
+// TestChoosePool: the default pool of a namespace applies only to the networks that it fits. That of a pod has to fit one. The pool has to allow the
+// namespace, unless it is that of the network.
+func TestChoosePool(t *testing.T) {
+	t.Parallel()
+	store := datastoretest.NewFake()
+	for _, text := range []string{
+		`{"name": "pods", "mode": "routed", "ranges": [[{"subnet": "10.71.0.0/16"}]]}`,
+		`{"name": "lan", "mode": "flat", "ranges": [[{"subnet": "192.0.2.0/24", "rangeStart": "192.0.2.100"}]]}`,
+		`{"name": "shop", "mode": "flat", "ranges": [[{"subnet": "192.0.2.0/24", "rangeEnd": "192.0.2.89"}]], "namespaces": ["other", "default"]}`,
+		`{"name": "db", "mode": "flat", "ranges": [[{"subnet": "192.0.2.0/24", "rangeStart": "192.0.2.90", "rangeEnd": "192.0.2.99"}]], "namespaces": ["other"]}`,
+	} {
+		p, err := datastore.LoadPool([]byte(text))
+		if err == nil {
+			_, err = datastore.Client{Backend: store}.CreatePool(t.Context(), p)
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	task := &Resolver{Client: kubetest.New(t), State: statetest.Synced(t, store)}
+	for _, tt := range []struct{ ofNamespace, ofPod, own, want, err string }{
+		{"shop", "", "lan", "shop", ""},
+		{"shop", "", "pods", "pods", ""},
+		{"shop", "lan", "lan", "lan", ""},
+		{"", "shop", "lan", "shop", ""},
+		{"", "shop", "pods", "pods", `pool "shop" is flat`},
+		{"none", "", "pods", "pods", `there is no pool "none"`},
+		{"", "db", "lan", "lan", `pool "db" is not allowed in the namespace`},
+		{"", "db", "db", "db", ""},
+	} {
+		namespace := &metav1.PartialObjectMetadata{ObjectMeta: metav1.ObjectMeta{Name: "default", Annotations: map[string]string{poolAnnotation: tt.ofNamespace}}}
+		if err := task.Namespaces.GetStore().Add(namespace); err != nil {
+			t.Fatal(err)
+		}
+		pod := &metav1.ObjectMeta{Namespace: "default", Name: "web", Annotations: map[string]string{poolAnnotation: tt.ofPod}}
+		got, err := task.choosePool(t.Context(), pod, tt.own)
+		if got.Pool != tt.want || (err == nil) != (tt.err == "") || err != nil && !strings.Contains(err.Error(), tt.err) {
+			t.Errorf("%+v: %s, %v", tt, got.Pool, err)
+		}
+	}
+}
+
+// TestResolvePools: the configuration for a pod without the annotation has the pool of the network, and needs no agent.
+func TestResolvePools(t *testing.T) {
+	t.Parallel()
+	task := &Resolver{Client: kubetest.New(t)}
+	if err := task.Namespaces.GetStore().Add(&metav1.PartialObjectMetadata{ObjectMeta: metav1.ObjectMeta{Name: "default"}}); err != nil {
+		t.Fatal(err)
+	}
+	for config, want := range map[string]string{
+		`{"plugins":[{"ipam":{"pool":"lan","poolAnnotation":true},"type":"underlay-macvlan"}]}`: `{"plugins":[{"ipam":{"pool":"lan"},"type":"underlay-macvlan"}]}`,
+		`{"plugins":[{"type":"tuning"}]}`: `{"plugins":[{"type":"tuning"}]}`,
+	} {
+		if got, err := task.resolvePools(t.Context(), &metav1.ObjectMeta{Namespace: "default", Name: "web"}, json.RawMessage(config)); err != nil || string(got) != want {
+			t.Errorf("%s, %v; want %s", got, err, want)
+		}
+	}
+}

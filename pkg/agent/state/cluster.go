@@ -1,0 +1,145 @@
+package state
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"net/netip"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/underlay-cni/underlay/ipam/datastore"
+	"github.com/underlay-cni/underlay/pkg/agent/event"
+)
+
+// poolStatusInterval is how often the status of pools is read, whose changes the cache does not report.
+const poolStatusInterval = 5 * time.Second
+
+// Cluster is what the datastore said last.
+type Cluster struct {
+	// Configured is false for an agent without a datastore. All other fields are empty then.
+	Configured bool
+	// CacheStatus says whether the fields below are complete. When it changes, all parts of Cluster count as changed.
+	datastore.CacheStatus
+	// Pools, Networks and Nodes are sorted by name.
+	Pools    []datastore.Pool
+	Networks []datastore.Network
+	Nodes    []datastore.Node
+	// OwnBlocks are the records of the blocks that this node holds; nil until they have been listed.
+	OwnBlocks []datastore.Block
+	// SegmentBlocks has the blocks of the pools that this node's attachments in segments have their addresses from, by
+	// the UID of the pool. A pool is missing until they have been listed.
+	SegmentBlocks map[string][]datastore.Block
+	// Topology is nil until the datastore has been read once.
+	Topology *Topology
+	// VXLANSources has the inner source addresses of packets that nodes themselves send over VXLAN, each with the
+	// addresses of its node; nil until all blocks have been listed once.
+	VXLANSources map[netip.Addr][]netip.Addr
+}
+
+// clusterReader makes a Cluster of the cache.
+type clusterReader struct {
+	*Store
+	cache *datastore.Cache
+	// The last Topology was made from inputs, and from the blocks in routed, by pool.
+	inputs Cluster
+	routed map[string][]datastore.Block
+}
+
+// followCluster runs the cache, and keeps Cluster up to date until ctx ends.
+func (s *Store) followCluster(ctx context.Context) {
+	r := clusterReader{Store: s, cache: s.conf.Cache}
+	changed := r.cache.Subscribe()
+	r.cache.SelectBlocks("own", datastore.Selector{Node: s.conf.Node})
+	var running sync.WaitGroup
+	defer running.Wait()
+	running.Go(func() { _ = r.cache.Run(ctx) })
+	errs, tick := event.ErrorLog{Log: s.conf.Log}, time.NewTicker(poolStatusInterval)
+	defer tick.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-tick.C:
+			pools := r.cache.Pools()
+			s.publish(func(next *Snapshot) Part { return replace(&next.Cluster.Pools, pools, Pools) })
+			continue
+		case <-changed:
+		case <-s.segmentsChanged:
+		}
+		began := time.Now()
+		errs.Warn("cannot read all objects of the datastore", r.read().Err)
+		sleep(ctx, min(2*time.Since(began), maxReadPause), nil)
+	}
+}
+
+// read publishes what the cache has, and returns it. It also selects the blocks that the cache follows.
+func (r *clusterReader) read() Cluster {
+	last := r.Snapshot()
+	c, status := last.Cluster, r.cache.Status() // first: what is read after it is at least as complete
+	slices.SortFunc(status.Invalid, func(a, b *datastore.InvalidObject) int {
+		return cmp.Or(cmp.Compare(a.Kind, b.Kind), cmp.Compare(a.Name, b.Name))
+	})
+	own, _ := r.cache.Blocks(datastore.Selector{Node: r.conf.Node})
+	changed := update(&c.CacheStatus, status, clusterParts) | replace(&c.OwnBlocks, own, OwnBlocks) |
+		replace(&c.Pools, r.cache.Pools(), Pools) | replace(&c.Networks, r.cache.Networks(), Networks) |
+		replace(&c.Nodes, r.cache.Nodes(), Nodes)
+	if blocks := r.blocksOf("segments", segmentPools(last.Ledger.Contents)); !maps.EqualFunc(c.SegmentBlocks, blocks, same) {
+		c.SegmentBlocks, changed = blocks, changed|SegmentBlocks
+	}
+	if c.Synced {
+		changed |= r.readTopology(&c)
+	}
+	r.publish(func(next *Snapshot) Part {
+		next.Cluster = c
+		return changed
+	})
+	return c
+}
+
+// readTopology makes the Topology again if one of its inputs has changed.
+func (r *clusterReader) readTopology(c *Cluster) Part {
+	blocks := r.blocksOf("routing", routedPools(*c))
+	if last := r.inputs; c.Topology != nil && maps.EqualFunc(r.routed, blocks, same) && same(last.Pools, c.Pools) &&
+		same(last.Networks, c.Networks) && same(last.Nodes, c.Nodes) && slices.Equal(last.Invalid, c.Invalid) {
+		return 0
+	}
+	r.inputs, r.routed = *c, blocks
+	changed := update(&c.Topology, newTopology(*c, r.conf.Node, blocks), Routed)
+	if !c.Topology.Incomplete {
+		changed |= update(&c.VXLANSources, c.Topology.vxlanSources(), Sources)
+	}
+	return changed
+}
+
+// blocksOf has the cache follow the blocks of some pools, and returns those that it has listed, by the UID of the pool.
+func (r *clusterReader) blocksOf(user string, pools []string) map[string][]datastore.Block {
+	var selectors []datastore.Selector
+	for _, uid := range pools {
+		selectors = append(selectors, datastore.Selector{Pool: uid})
+	}
+	r.cache.SelectBlocks(user, selectors...)
+	out := make(map[string][]datastore.Block)
+	for _, s := range selectors {
+		if blocks, listed := r.cache.Blocks(s); listed {
+			out[s.Pool] = blocks
+		}
+	}
+	return out
+}
+
+// same reports whether two lists of the cache are one. The cache makes a new list after each change, so there is no
+// need to compare their elements.
+func same[T any](a, b []T) bool {
+	return len(a) == len(b) && (a == nil) == (b == nil) && (len(a) == 0 || &a[0] == &b[0])
+}
+
+// replace is update for a list of the cache.
+func replace[T any](field *[]T, list []T, part Part) Part {
+	if same(*field, list) {
+		return 0
+	}
+	*field = list
+	return part
+}
