@@ -2,10 +2,9 @@ package rtnl
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
-	"slices"
 	"sync/atomic"
-	"syscall"
 
 	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netlink/nl"
@@ -58,14 +57,12 @@ func dumpLongLinks(raw *nl.SocketHandle) (links []netlink.Link, failed error) {
 	if err := raw.Socket.Send(req); err != nil {
 		return nil, err
 	}
-	for buf := make([]byte, maxLink); ; {
-		n, _, err := unix.Recvfrom(raw.Socket.GetFd(), buf, 0) // each call makes the kernel write the next datagram
-		if err != nil {
-			return nil, err
-		}
-		messages, err := syscall.ParseNetlinkMessage(slices.Clone(buf[:n]))
-		if err != nil {
+	for {
+		messages, err := receive(raw.Socket, make([]byte, maxLink)) // the links refer to the buffer
+		if errors.Is(err, unix.EINVAL) {
 			failed = unix.EMSGSIZE // read on, so that the socket can be used again
+		} else if err != nil {
+			return nil, err
 		}
 		for _, m := range messages {
 			if m.Header.Seq != req.Seq {
