@@ -8,6 +8,7 @@ import (
 	"slices"
 
 	"github.com/vishvananda/netlink"
+	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
 )
 
@@ -173,19 +174,22 @@ func (h *Handle) Set(index int, method func(*netlink.Handle, netlink.Link) error
 	return h.Do(func(n *netlink.Handle) error { return method(n, ByIndex(index)) })
 }
 
-// SetUp sets the MAC and the alias of a link unless they are empty, and then brings it up. See SetAlias. A
-// passthru macvlan passes its MAC on to its parent. The error wraps ErrMACInUse
-// if that is the reason.
-func (h *Handle) SetUp(index int, alias string, mac net.HardwareAddr) (err error) {
+// SetUp brings a link up, and sets its alias and MAC unless they are empty. With an alias, it also resets the link's
+// group to the default one. A passthru macvlan passes its MAC on to its parent. The error wraps ErrMACInUse if that is
+// the reason.
+//
+// It sends one request. The library needs four, which add 3 per cent to the CPU time of an ADD.
+func (h *Handle) SetUp(index int, alias string, mac net.HardwareAddr) error {
+	req := nl.NewNetlinkRequest(unix.RTM_SETLINK, 0)
+	req.AddData(&nl.IfInfomsg{IfInfomsg: unix.IfInfomsg{Index: int32(index), Flags: unix.IFF_UP, Change: unix.IFF_UP}})
+	if alias != "" {
+		req.AddData(nl.NewRtAttr(unix.IFLA_IFALIAS, []byte(alias)))
+		req.AddData(u32(unix.IFLA_GROUP, 0))
+	}
 	if mac != nil {
-		err = h.Do(func(n *netlink.Handle) error { return n.LinkSetHardwareAddr(ByIndex(index), mac) })
+		req.AddData(nl.NewRtAttr(unix.IFLA_ADDRESS, mac))
 	}
-	if err == nil && alias != "" {
-		err = h.SetAlias(index, alias)
-	}
-	if err == nil {
-		err = h.Set(index, (*netlink.Handle).LinkSetUp)
-	}
+	err := h.Execute(req)
 	if errors.Is(err, unix.EADDRINUSE) {
 		err = ErrMACInUse
 	}
