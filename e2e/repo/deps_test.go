@@ -148,7 +148,6 @@ func TestLibraries(t *testing.T) {
 		{"google.golang.org/grpc", []string{"pkg/agent/containerd", "ipam/datastore/etcd"}, "the protocol of containerd and etcd"},
 		{"github.com/prometheus", []string{"pkg/agent"}, "a process of 10 ms is not scraped"},
 		{"net/http", []string{"pkg/agent", "ipam/datastore/kubernetes"}, "plugins speak to the agent without it"},
-		{"github.com/containernetworking/cni/libcni", []string{"plugins/networks"}, "it links net/http and OpenTelemetry, for which only a plugin that runs once per pod has time"},
 		{"github.com/google/go-containerregistry", []string{"conf/kubernetes/image"}, "a build tool writes the container image"},
 		{"k8s.io", []string{"ipam/datastore/kubernetes", "pkg/agent/bgpconfig", "pkg/agent/cniconf", "pkg/agent/enforcer", "pkg/agent/kube",
 			"pkg/agent/netstatus", "pkg/agent/node", "pkg/agent/podnetworks", "pkg/agent/pods", "pkg/agent/policy"}, "a backend of the datastore, the annotations of pods, and network policies"},
@@ -194,8 +193,6 @@ func TestPluginDependencies(t *testing.T) {
 		{"text/template", "it keeps the linker from dropping unused methods"},
 		{"html/template", "as text/template"},
 	}
-	// networks runs once per pod, on Kubernetes alone. It executes other plugins with libcni.
-	allowed := map[string][]string{"plugins/networks": {"net/http", "crypto/tls", "go.opentelemetry.io"}}
 	programs := 0
 	for _, p := range allPackages(t) {
 		if p.Name != "main" || !under(p.folder(), "plugins") {
@@ -204,7 +201,7 @@ func TestPluginDependencies(t *testing.T) {
 		programs++
 		for _, b := range banned {
 			i := slices.IndexFunc(p.Deps, func(dep string) bool { return under(dep, b.name) })
-			if i >= 0 && !slices.Contains(allowed[p.folder()], b.name) {
+			if i >= 0 {
 				t.Errorf("%s links %s: %s", p.folder(), p.Deps[i], b.reason)
 			}
 		}

@@ -61,16 +61,29 @@ func (f DelegatedPlugin) runOnly(ctx context.Context, verb string) error {
 // run executes the plugin and returns what it prints. The error wraps the
 // types.Error that the plugin reports, if it reports one.
 func (f DelegatedPlugin) run(ctx context.Context, verb string) ([]byte, error) {
-	path, err := f.find()
+	path, err := findPlugin(f.Type, os.Getenv("CNI_PATH"))
 	if err != nil {
 		return nil, f.wrap(verb, err)
 	}
+	out, err := execute(ctx, path, f.Conf, "CNI_COMMAND="+verb)
+	if err == nil {
+		return out, nil
+	}
+	if ctx.Err() != nil && !errors.As(err, new(*types.Error)) {
+		return nil, f.wrap(verb, Errorf(types.ErrTryAgainLater, "timed out; with ipam type dhcp, check that a DHCP server answers on this network; a server on this host gets the requests only with \"guard\": true; for ipvlan, the server always has to reply by broadcast (dnsmasq: dhcp-broadcast)"))
+	}
+	return nil, f.wrap(verb, err)
+}
+
+// execute executes a plugin with the environment of this process and env, and returns what it prints. The error is the
+// *types.Error that the plugin reports, if it reports one.
+func execute(ctx context.Context, path string, conf []byte, env ...string) (_ []byte, err error) {
 	var stdout, stderr bytes.Buffer
 	for try := 1; ; try++ {
 		cmd := exec.CommandContext(ctx, path)
-		cmd.Env = append(os.Environ(), "CNI_COMMAND="+verb)
+		cmd.Env = append(os.Environ(), env...)
 		cmd.WaitDelay = time.Second // a process that the plugin has started may keep its output open
-		cmd.Stdin, cmd.Stdout, cmd.Stderr = bytes.NewReader(f.Conf), &stdout, &stderr
+		cmd.Stdin, cmd.Stdout, cmd.Stderr = bytes.NewReader(conf), &stdout, &stderr
 		if err = cmd.Run(); errors.Is(err, exec.ErrWaitDelay) {
 			err = nil // the plugin itself has succeeded
 		}
@@ -88,22 +101,18 @@ func (f DelegatedPlugin) run(ctx context.Context, verb string) ([]byte, error) {
 	}
 	reported := &types.Error{}
 	if json.Unmarshal(stdout.Bytes(), reported) == nil && reported.Code != 0 {
-		return nil, f.wrap(verb, reported)
+		return nil, reported
 	}
-	if ctx.Err() != nil {
-		return nil, f.wrap(verb, Errorf(types.ErrTryAgainLater, "timed out; with ipam type dhcp, check that a DHCP server answers on this network; a server on this host gets the requests only with \"guard\": true; for ipvlan, the server always has to reply by broadcast (dnsmasq: dhcp-broadcast)"))
-	}
-	return nil, f.wrap(verb, fmt.Errorf("%w: %s", err, bytes.TrimSpace(append(stdout.Bytes(), stderr.Bytes()...))))
+	return nil, fmt.Errorf("%w: %s", err, bytes.TrimSpace(append(stdout.Bytes(), stderr.Bytes()...)))
 }
 
-// find returns the path of the plugin's binary.
-func (f DelegatedPlugin) find() (string, error) {
-	if strings.ContainsRune(f.Type, filepath.Separator) {
+// findPlugin returns the path of a plugin's binary. folders has the form of CNI_PATH.
+func findPlugin(name, folders string) (string, error) {
+	if strings.ContainsRune(name, filepath.Separator) {
 		return "", errors.New("invalid plugin name: it is a path")
 	}
-	folders := os.Getenv("CNI_PATH")
 	for _, folder := range filepath.SplitList(folders) {
-		path := filepath.Join(folder, f.Type)
+		path := filepath.Join(folder, name)
 		if info, err := os.Stat(path); err == nil && info.Mode().IsRegular() {
 			return path, nil
 		}

@@ -18,10 +18,9 @@ import (
 	"strings"
 	"time"
 
-	"github.com/containernetworking/cni/libcni"
-	"github.com/containernetworking/cni/pkg/invoke"
 	"github.com/containernetworking/cni/pkg/types"
 	current "github.com/containernetworking/cni/pkg/types/100"
+	"github.com/containernetworking/cni/pkg/types/create"
 
 	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/client"
@@ -86,11 +85,6 @@ func (c *config) record(containerID string) string {
 	return filepath.Join(client.PodsDir(), containerID+".json")
 }
 
-// runtime executes the plugins of other networks. libcni keeps their results beside the records.
-func (c *config) runtime(req *cni.Request) *libcni.CNIConfig {
-	return libcni.NewCNIConfigWithCacheDir(filepath.SplitList(req.Path), client.PodsDir(), nil)
-}
-
 func add(ctx context.Context, req *cni.Request, c *config) (*current.Result, error) {
 	first, err := c.PrevResult()
 	if err != nil {
@@ -122,7 +116,7 @@ func add(ctx context.Context, req *cni.Request, c *config) (*current.Result, err
 		return first, nil
 	}
 	for _, n := range networks {
-		if err := checkInstalled(n, filepath.SplitList(req.Path)); err != nil {
+		if err := checkInstalled(n, req.Path); err != nil {
 			return nil, cni.Errorf(types.ErrInvalidNetworkConfig, "network %s: %w", n.Name, err)
 		}
 	}
@@ -138,9 +132,9 @@ func add(ctx context.Context, req *cni.Request, c *config) (*current.Result, err
 	if err := c.write(p); err != nil {
 		return nil, err
 	}
-	err = attach(ctx, c.runtime(req), &p)
+	err = c.attach(ctx, req, &p)
 	if err == nil {
-		err = errors.Join(c.write(p), host.SetPod(ctx, p.forLedger()))
+		err = host.SetPod(ctx, p.forLedger())
 	}
 	if err != nil {
 		undo, cancel := context.WithTimeout(context.WithoutCancel(ctx), undoTimeout)
@@ -153,42 +147,36 @@ func add(ctx context.Context, req *cni.Request, c *config) (*current.Result, err
 
 // checkInstalled returns an error if a plugin of a network is not installed. If an ADD found that only when it executes the plugin, each DEL
 // would fail, too, and the runtime would never release the addresses of the pod's primary network.
-func checkInstalled(n client.PodNetwork, folders []string) error {
-	list, err := libcni.ConfListFromBytes(n.Config)
+func checkInstalled(n client.PodNetwork, path string) error {
+	list, err := cni.ParseList(n.Config)
 	if err != nil {
 		return err
 	}
-	for _, p := range list.Plugins {
-		_, err := invoke.FindInPath(p.Network.Type, folders)
-		if ipam := p.Network.IPAM.Type; err == nil && ipam != "" {
-			_, err = invoke.FindInPath(ipam, folders)
-		}
-		if err != nil {
-			return err
-		}
-	}
-	return nil
+	return list.CheckInstalled(path)
 }
 
-// attach attaches the container to each network, in the order of the annotation.
-func attach(ctx context.Context, runtime *libcni.CNIConfig, p *podRecord) error {
+// attach attaches the container to each network, in the order of the annotation, and records each result.
+func (c *config) attach(ctx context.Context, req *cni.Request, p *podRecord) error {
 	for i := range p.Secondary {
 		a := &p.Secondary[i]
-		list, err := libcni.ConfListFromBytes(a.Config)
+		list, err := cni.ParseList(a.Config)
 		if err != nil {
 			return cni.Errorf(types.ErrInvalidNetworkConfig, "network %s: %w", a.Name, err)
 		}
-		result, err := runtime.AddNetworkList(ctx, list, runtimeConf(*p, *a))
-		if err != nil {
+		if a.Result, err = list.Add(ctx, runtimeOf(req, *p, *a)); err != nil {
 			return fmt.Errorf("network %s: %w", a.Name, err)
 		}
-		if a.Result, err = json.Marshal(result); err != nil {
+		if err := c.write(*p); err != nil {
 			return err
 		}
 		if err := setDefaultRoutes(p.Netns, a.PodNetwork); err != nil {
 			return fmt.Errorf("network %s: default-route: %w", a.Name, err)
 		}
-		secondary, err := current.NewResultFromResult(result)
+		var secondary *current.Result
+		result, err := create.CreateFromBytes(a.Result)
+		if err == nil {
+			secondary, err = current.NewResultFromResult(result)
+		}
 		if err == nil {
 			err = routeBySource(p.Netns, a.IfName, secondary)
 		}
@@ -239,8 +227,8 @@ func setDefaultRoutes(path string, n client.PodNetwork) error {
 	return nil
 }
 
-func runtimeConf(p podRecord, a podAttachment) *libcni.RuntimeConf {
-	return &libcni.RuntimeConf{ContainerID: p.ContainerID, NetNS: p.Netns, IfName: a.IfName, Args: p.Args, CapabilityArgs: a.Capabilities}
+func runtimeOf(req *cni.Request, p podRecord, a podAttachment) cni.Runtime {
+	return cni.Runtime{ContainerID: p.ContainerID, Netns: req.Netns, IfName: a.IfName, Path: req.Path, Args: p.Args, Capabilities: a.Capabilities}
 }
 
 // runtimeArgs are the CNI_ARGS of this plugin, for those that it executes.
@@ -271,26 +259,26 @@ func (c *config) write(p podRecord) error {
 	if err := os.MkdirAll(client.PodsDir(), 0o700); err != nil {
 		return err
 	}
-	return fileutil.WriteFile(c.record(p.ContainerID), text, 0o600)
+	return errors.Join(fileutil.WriteFile(c.record(p.ContainerID), text, 0o600), fileutil.WriteFile(c.record(p.ContainerID)+copySuffix, text, 0o600))
 }
 
-// read returns the record of a container; found is false if there is none. If it is damaged, as after a disk error, the cache of libcni has what
+// copySuffix ends the name of the second copy of a record. Without a record, no DEL would release the addresses of other plugins.
+const copySuffix = ".copy"
+
+// read returns the record of a container; found is false if there is none. If it is damaged, as after a disk error, its copy has what
 // a DEL needs.
 func (c *config) read(containerID string) (p podRecord, found bool, err error) {
-	text, err := os.ReadFile(c.record(containerID))
-	if errors.Is(err, fs.ErrNotExist) {
-		return p, false, nil
+	for _, path := range []string{c.record(containerID), c.record(containerID) + copySuffix} {
+		text, err := os.ReadFile(path)
+		if err != nil && !errors.Is(err, fs.ErrNotExist) {
+			return p, false, err
+		}
+		var read podRecord
+		if found = found || err == nil; json.Unmarshal(text, &read) == nil {
+			return read, true, nil
+		}
 	}
-	if err != nil || json.Unmarshal(text, &p) == nil {
-		return p, err == nil, err
-	}
-	cached, err := c.runtime(new(cni.Request)).GetCachedAttachments(containerID)
-	p = podRecord{ContainerID: containerID}
-	for _, a := range cached {
-		p.Args = a.CniArgs
-		p.Secondary = append(p.Secondary, podAttachment{PodNetwork: client.PodNetwork{Name: a.Network, IfName: a.IfName, Config: a.Config, Capabilities: a.CapabilityArgs}})
-	}
-	return p, err == nil, err
+	return podRecord{ContainerID: containerID}, found, nil
 }
 
 func del(ctx context.Context, req *cni.Request, c *config) error { return c.detach(ctx, req) }
@@ -301,18 +289,17 @@ func (c *config) detach(ctx context.Context, req *cni.Request) error {
 	if err != nil || !found {
 		return err
 	}
-	p.Netns = req.Netns // empty if it is gone
 	var errs []error
 	for _, a := range slices.Backward(p.Secondary) {
-		list, err := libcni.ConfListFromBytes(a.Config)
+		list, err := cni.ParseList(a.Config)
 		if err != nil {
 			continue // it was never attached
 		}
-		if p.Netns == "" {
+		if req.Netns == "" { // it is gone
 			// sbr has nothing outside of the namespace, and fails without one. The plugins before it would keep their addresses.
-			list.Plugins = slices.DeleteFunc(list.Plugins, func(p *libcni.PluginConfig) bool { return p.Network.Type == "sbr" })
+			list = list.Without("sbr")
 		}
-		if err := c.runtime(req).DelNetworkList(ctx, list, runtimeConf(p, a)); err != nil {
+		if err := list.Del(ctx, runtimeOf(req, p, a), a.Result); err != nil {
 			errs = append(errs, fmt.Errorf("network %s: %w", a.Name, err))
 		}
 	}
@@ -324,8 +311,10 @@ func (c *config) detach(ctx context.Context, req *cni.Request) error {
 			fmt.Fprintf(os.Stderr, "underlay: pod %s stays in the ledger: %v\n", p.Pod, err)
 		}
 	}
-	if err := os.Remove(c.record(req.ContainerID)); !errors.Is(err, fs.ErrNotExist) { // DEL and GC may run at the same time
-		return err
+	for _, path := range []string{c.record(req.ContainerID) + copySuffix, c.record(req.ContainerID)} {
+		if err := os.Remove(path); err != nil && !errors.Is(err, fs.ErrNotExist) { // DEL and GC may run at the same time
+			return err
+		}
 	}
 	return nil
 }

@@ -106,7 +106,7 @@ func TestAdd(t *testing.T) {
 		if diff := cmp.Diff(tt.want, strings.Join(strings.Split(strings.TrimSpace(string(calls)), "\n"), ", ")); diff != "" {
 			t.Errorf("%q: calls (-want +got):\n%s", tt.interfaces, diff)
 		}
-		if left, _ := filepath.Glob(dir + "/pods/*.json"); len(left)+len(interfaces()) > 0 {
+		if left, _ := filepath.Glob(dir + "/pods/*"); len(left)+len(interfaces()) > 0 {
 			t.Errorf("%q: records are left: %q", tt.interfaces, left)
 		}
 	}

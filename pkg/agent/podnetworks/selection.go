@@ -87,7 +87,7 @@ func confList(config, name string, args *map[string]any) ([]byte, error) {
 	if _, ok := list["plugins"]; !ok { // the configuration of one plugin
 		plugin := list
 		list = map[string]any{"name": plugin["name"], "plugins": []any{plugin}}
-		if version := plugin["cniVersion"]; version != nil { // libcni refuses null
+		if version := plugin["cniVersion"]; version != nil { // null is not a version
 			list["cniVersion"] = version
 		}
 	}

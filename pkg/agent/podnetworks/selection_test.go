@@ -6,7 +6,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 )
 
-// TestConfList: a configuration without cniVersion remains without it. libcni refuses null.
+// TestConfList: a configuration without cniVersion remains without it. Null is not a version.
 func TestConfList(t *testing.T) {
 	t.Parallel()
 	for config, want := range map[string]string{
