@@ -51,8 +51,9 @@ func EnsureVLAN(h *rtnl.Handle, parent rtnl.Link, id int) (rtnl.Link, error) {
 		// The host is in the VLAN for its containers alone, and has no address there.
 		l, err = finishShared(h, l.Index, func() error { return DisableRA(name) })
 	case !l.Up:
-		err = h.SetUp(l.Index, "", nil)
-		l.Up, l.Carrier = true, parent.Carrier
+		if err = h.SetUp(l.Index, "", nil); err == nil {
+			l, err = h.LinkByIndex(l.Index)
+		}
 	}
 	if err != nil {
 		return rtnl.Link{}, fmt.Errorf("VLAN %d of %q: %w", id, parent.Name, err)
