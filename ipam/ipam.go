@@ -171,9 +171,34 @@ type AttachmentRecord struct {
 	Addresses []netip.Addr `json:"addresses,omitempty"`
 	Since     time.Time    `json:"since"`
 	// ConflictDetectionOff: the configuration has "conflictDetection": "off".
-	ConflictDetectionOff bool `json:"conflictDetectionOff,omitempty"`
+	ConflictDetectionOff bool    `json:"conflictDetectionOff,omitempty"`
+	Derived              Derived `json:"derived,omitzero"`
 	// NetnsMissingSince is when the namespace was first found missing.
 	NetnsMissingSince time.Time `json:"netnsMissingSince,omitzero"`
+}
+
+// Derived is what an ADD has taken from the host and the cluster. The agent keeps it up to date in the running container,
+// and then writes the new values here. By them it tells its own settings from those of the container's owner. A ledger that
+// was rebuilt does not have them.
+type Derived struct {
+	// Parent is the master, and Bridge that of hostgw; "" for none.
+	Parent string `json:"parent,omitempty"`
+	Bridge string `json:"bridge,omitempty"`
+	// MTUOf is the interface of the host, by any of its names, whose MTU the link takes; "" if mtu is configured. MTU is
+	// the last one that it took, in bytes. OwnMTU is a lower one that somebody else has set, which is not exceeded.
+	MTUOf  string `json:"mtuOf,omitempty"`
+	MTU    int    `json:"mtu,omitempty"`
+	OwnMTU int    `json:"ownMTU,omitempty"`
+	// PoolRoutes: the container has the routes of its cluster pool, which were Routes. Replaced are the destinations of
+	// those that the pool has lost or changed since the ADD.
+	PoolRoutes bool           `json:"poolRoutes,omitempty"`
+	Routes     []Route        `json:"routes,omitempty"`
+	Replaced   []netip.Prefix `json:"replaced,omitempty"`
+	// ReachesHost: the container has hostAccess or services. HostAddresses are those that the parent had, and Services
+	// the prefixes that the container reaches through one of them.
+	ReachesHost   bool           `json:"reachesHost,omitempty"`
+	HostAddresses []netip.Addr   `json:"hostAddresses,omitempty"`
+	Services      []netip.Prefix `json:"services,omitempty"`
 }
 
 // SameVersion reports whether two records were written by the same ADD.

@@ -32,6 +32,8 @@ type AllocateRequest struct {
 	Shared    SharedResources
 	// ConflictDetectionOff is recorded; see AttachmentRecord.
 	ConflictDetectionOff bool
+	// Derived is recorded. With PoolRoutes, the ledger sets its Routes.
+	Derived Derived
 	// AgentAsked: the client has already asked the agent for this request, whether or not the agent answered.
 	AgentAsked bool
 	// NewAddress: if an earlier container of Owner still has the owner's address, allocate another one.

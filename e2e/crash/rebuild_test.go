@@ -30,7 +30,7 @@ func recordsOf(t *testing.T, h *lab.Host, network string) (out []ipam.Attachment
 // notInKernel ignores the fields that a new ledger cannot find in the kernel.
 var notInKernel = cmp.Options{
 	cmpopts.IgnoreFields(ipam.Netns{}, "Path"), // a namespace may have several paths
-	cmpopts.IgnoreFields(ipam.AttachmentRecord{}, "Since", "Runtime", "Owner"),
+	cmpopts.IgnoreFields(ipam.AttachmentRecord{}, "Since", "Runtime", "Owner", "Derived"),
 	cmpopts.EquateComparable(netip.Addr{}, netip.Prefix{}),
 }
 

@@ -185,7 +185,7 @@ func TestSegmentLedgerLost(t *testing.T) {
 	e2etest.WantOK(t, "CHECK", a.CNI.Check(t.Context(), a.Conf, a.Runtime)) // creates a new ledger
 	opts := cmp.Options{
 		cmpopts.IgnoreFields(ipam.Netns{}, "Path"), // a namespace may have several paths
-		cmpopts.IgnoreFields(ipam.AttachmentRecord{}, "Since", "Runtime", "Pool"),
+		cmpopts.IgnoreFields(ipam.AttachmentRecord{}, "Since", "Runtime", "Pool", "Derived"),
 		cmpopts.EquateComparable(netip.Addr{}, netip.Prefix{}), cmpopts.EquateEmpty(),
 	}
 	if diff := cmp.Diff(before.Attachments, e2etest.ReadRecords(t, h).Attachments, opts); diff != "" {

@@ -163,6 +163,9 @@ func (t *tx) store(out *ipam.Allocation, req ipam.AllocateRequest, choices []cho
 	next := ipam.AttachmentRecord{
 		Attachment: req.Attachment, Runtime: req.Runtime, Netns: req.Netns, Owner: req.Owner, PodUID: req.PodUID, MAC: req.MAC, Shared: req.Shared, ConflictDetectionOff: req.ConflictDetectionOff, Since: t.now,
 	}
+	if next.Derived = req.Derived; req.Derived.PoolRoutes {
+		next.Derived.Routes = out.Routes
+	}
 	if len(choices) > 0 {
 		next.Pool, next.PoolUID, next.Tenant = req.Pool.Name, req.Pool.UID, req.Pool.Tenant
 		var err error

@@ -99,3 +99,18 @@ func (t *tx) pods() (out []ipam.PodRecord, err error) {
 	})
 	return out, err
 }
+
+// UpdateDerived stores the Derived of an attachment's record as change leaves it. It does nothing if there is no record.
+// change may be called more than once.
+func (l *Ledger) UpdateDerived(ctx context.Context, a ipam.AttachmentID, change func(*ipam.AttachmentRecord)) error {
+	return l.update(ctx, func(t *tx) error {
+		old, found, err := t.attachment(a)
+		if err != nil || !found {
+			return err
+		}
+		changed, next := old, old
+		change(&changed)
+		next.Derived = changed.Derived
+		return t.setAttachment(old, next)
+	})
+}

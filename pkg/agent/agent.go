@@ -38,6 +38,7 @@ import (
 	"github.com/underlay-cni/underlay/pkg/agent/config"
 	"github.com/underlay-cni/underlay/pkg/agent/conflicts"
 	"github.com/underlay-cni/underlay/pkg/agent/containerd"
+	"github.com/underlay-cni/underlay/pkg/agent/containers"
 	"github.com/underlay-cni/underlay/pkg/agent/enforcer"
 	"github.com/underlay-cni/underlay/pkg/agent/event"
 	"github.com/underlay-cni/underlay/pkg/agent/firewall"
@@ -131,17 +132,18 @@ func Run(ctx context.Context, c config.Config, pluginDir string, log *slog.Logge
 
 // addHostTasks adds the tasks of every host. It returns the configuration of the enforcer, with files as the source of policies.
 func (a *agent) addHostTasks() enforcer.Config {
-	containers := func(ctx context.Context) (containerd.Inventory, error) {
+	inventory := func(ctx context.Context) (containerd.Inventory, error) {
 		return containerd.Read(ctx, cmp.Or(a.Containerd, containerd.DefaultSocket))
 	}
 	garbage := gc.Config{Ledger: a.ledger, Log: a.log, Events: a.events, Registry: a.metrics}
 	if a.Containerd != "" {
-		garbage.Containerd = containers
+		garbage.Containerd = inventory
 	}
 	a.state.Add(
 		gc.New(garbage),
 		conflicts.New(conflicts.Config{State: a.state, Ledger: a.ledger, Log: a.log, Events: a.events, Registry: a.metrics}),
 		hostaccess.New(a.ledger, a.log),
+		containers.Task{Ledger: a.ledger, Log: a.log},
 		segments.New(segments.Config{Node: a.Node, Hostname: a.Hostname, Ledger: a.ledger, Log: a.log, Registry: a.metrics}),
 	)
 	if len(a.Interfaces) > 0 {
@@ -153,7 +155,7 @@ func (a *agent) addHostTasks() enforcer.Config {
 		a.state.Add(speaker)
 		a.api.BGP = speaker
 	}
-	files := enforcer.FilesConfig{Dir: a.PolicyDir(), StateFile: filepath.Join(a.DataDir, "policies.json"), Containerd: containers, Events: a.events}
+	files := enforcer.FilesConfig{Dir: a.PolicyDir(), StateFile: filepath.Join(a.DataDir, "policies.json"), Containerd: inventory, Events: a.events}
 	return enforcer.Config{Ledger: client.New(a.RunDir, a.DataDir), Log: a.log, Events: a.events, Registry: a.metrics,
 		Watch: func(ctx context.Context, changed func()) (enforcer.Source, error) {
 			return enforcer.WatchFiles(ctx, files, changed), nil

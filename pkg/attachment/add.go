@@ -266,6 +266,9 @@ func (a *attempt) allocate(ctx context.Context) (err error) {
 		Attachment: a.id, Shared: a.shared, Owner: a.req.Args.Owner, PodUID: a.req.Args.PodUID, Runtime: client.Runtime(a.req.Path),
 		Netns: ledger.NetnsRef(a.containerNS), ConflictDetectionOff: a.ConflictDetection == DetectOff,
 	}
+	if req.Derived, err = a.derived(); err != nil {
+		return err
+	}
 	if err := a.chooseMAC(&req); err != nil {
 		return err
 	}

@@ -11,6 +11,7 @@ import (
 	"github.com/containernetworking/cni/pkg/types"
 	current "github.com/containernetworking/cni/pkg/types/100"
 
+	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/pkg/cni"
 	"github.com/underlay-cni/underlay/pkg/rtnl"
 )
@@ -18,7 +19,7 @@ import (
 // Check compares the ledger, and the interfaces, addresses and routes in the container, with what ADD returned, and checks the host
 // end of a veth pair and its guard. It ignores changes that later plugins make but do not report in their result: the gateway and the interface of
 // the default route (Multus), which routing table a route is in (sbr, vrf) and, if mtu is not configured, a lower MTU (tuning). Routes
-// that name a table in the result are not checked.
+// that name a table in the result are not checked, nor those that the agent has replaced because the cluster pool has changed.
 //
 // CHECK ignores host state that the agent or the next ADD repairs: whether the parent is up, the host shim, routes, forwarding, and
 // the devices of a segment. Otherwise pods would be recreated needlessly: when CRI-O starts, the kubelet recreates each pod whose
@@ -96,7 +97,7 @@ func (c *call) checkInterface(ctx context.Context, containerNL, parentNL *rtnl.H
 	if err != nil {
 		return err
 	}
-	l, err := c.checkLink(containerNL, lowerOrPeer, want)
+	l, err := c.checkLink(containerNL, lowerOrPeer, want, p.MTU)
 	if err != nil {
 		return err
 	}
@@ -109,7 +110,15 @@ func (c *call) checkInterface(ctx context.Context, containerNL, parentNL *rtnl.H
 	if err := c.linkType.checkGateways(containerNL, l, addrs); err != nil {
 		return err
 	}
-	return checkRoutes(containerNL, l, prev.Routes)
+	var r ipam.AttachmentRecord
+	if c.ipam.ClusterPool != "" {
+		if r, _, _, err = c.client.Attachment(ctx, c.id); err != nil {
+			return err
+		}
+	}
+	return checkRoutes(containerNL, l, slices.DeleteFunc(slices.Clone(prev.Routes), func(route *types.Route) bool {
+		return slices.Contains(r.Derived.Replaced, routeOf(route).Dst)
+	}))
 }
 
 // actualMasterName returns the configured name of the parent. If there is none, it returns the
@@ -133,12 +142,12 @@ func (c *call) actualMasterName(containerNL, parentNL *rtnl.Handle) string {
 	return parent.Name
 }
 
-func (c *call) checkLink(containerNL *rtnl.Handle, lowerOrPeer rtnl.Link, want *current.Interface) (rtnl.Link, error) {
+func (c *call) checkLink(containerNL *rtnl.Handle, lowerOrPeer rtnl.Link, want *current.Interface, parentMTU int) (rtnl.Link, error) {
 	l, err := containerNL.LinkByName(c.req.IfName)
 	if err != nil {
 		return l, cni.CheckErrorf("interface %w", err)
 	}
-	minMTU, maxMTU := c.wantMTU(want.Mtu)
+	minMTU, maxMTU := c.wantMTU(want.Mtu, parentMTU)
 	mac, _ := net.ParseMAC(want.Mac)
 	if c.linkType.sharesMAC() {
 		mac = lowerOrPeer.MAC // it may have changed since the ADD
@@ -166,12 +175,12 @@ func (c *call) checkLink(containerNL *rtnl.Handle, lowerOrPeer rtnl.Link, want *
 
 // wantMTU returns the lowest and the highest MTU that the link may have. inResult is the MTU in
 // prevResult, which has none before CNI version 1.1.0.
-func (c *call) wantMTU(inResult int) (lowest, highest int) {
+func (c *call) wantMTU(inResult, parentMTU int) (lowest, highest int) {
 	switch {
 	case inResult != 0 && c.MTU != 0:
 		return inResult, inResult
 	case inResult != 0:
-		return 0, inResult // tuning may have lowered it, without a change of the result
+		return 0, max(inResult, parentMTU) // tuning may have lowered it, and it follows the parent, without a change of the result
 	case c.MTU == 0:
 		return 0, math.MaxInt
 	case c.linkType.Kind() == "veth":

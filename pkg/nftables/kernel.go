@@ -275,3 +275,13 @@ func isAboutTable(m rtnl.Message) bool {
 		return a.Attr.Type == unix.NFTA_TABLE_NAME && unix.ByteSliceToString(a.Value) == name
 	})
 }
+
+// WatchDeletedTables calls deleted at the start, and whenever a table of the calling thread's namespace may have been
+// deleted, until ctx ends.
+func WatchDeletedTables(ctx context.Context, deleted func()) error {
+	return rtnl.Watch(ctx, -1, unix.NETLINK_NETFILTER, []int{groupNFTables}, func(m rtnl.Message) {
+		if int(m.Type) == unix.NFNL_SUBSYS_NFTABLES<<8|unix.NFT_MSG_DELTABLE {
+			deleted()
+		}
+	}, deleted)
+}

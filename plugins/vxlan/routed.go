@@ -39,7 +39,17 @@ func (c *config) addRouted(ctx context.Context, req *cni.Request) (prev *current
 	if err != nil {
 		return nil, err
 	}
-	return prev, lowerMTU(prev, req, mtu)
+	if err := lowerMTU(prev, req, mtu); err != nil {
+		return nil, err
+	}
+	// From now on the agent keeps the MTU at that of the network's device, unless one of the two plugins has the key mtu.
+	return prev, client.Host().UpdateDerived(ctx, c.AttachmentID(req), func(r *ipam.AttachmentRecord) {
+		if d := &r.Derived; c.MTU != 0 {
+			d.MTUOf = ""
+		} else if d.MTUOf != "" {
+			d.MTUOf, d.MTU = vxlan.AltName(c.network()), min(d.MTU, mtu)
+		}
+	})
 }
 
 // checkInterface refuses an interface whose packets do not pass the host's routes.

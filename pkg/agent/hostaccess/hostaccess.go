@@ -5,6 +5,7 @@
 //     the gateway addresses of their containers, masquerading of the subnets of local pools with ipMasq, and host shims with routes to all
 //     containers with hostAccess.
 //   - Containers with hostAccess have routes and neighbours for the host's addresses, which are updated when these addresses change.
+//   - Host ends become ports of a bridge again that was created anew, and an uplink that was created anew forwards again.
 //   - Routes of others to containers are left alone.
 package hostaccess
 
@@ -19,6 +20,7 @@ import (
 	"net/netip"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -45,6 +47,8 @@ type Task struct {
 	log      *slog.Logger
 	host     *rtnl.Handle
 	watching sync.WaitGroup
+	// masquerades: the host has tables that masquerade containers.
+	masquerades atomic.Bool
 	// configured is what the containers of each shim know of the host. A resync clears it, since changes inside containers
 	// cause no events.
 	configured map[ipam.SharedResources]map[ipam.AttachmentID]hostView
@@ -61,7 +65,7 @@ func (t *Task) Schedule() state.Schedule {
 		On: state.Attachments | state.Interfaces | state.HostEnds, MinInterval: 200 * time.Millisecond}
 }
 
-// Start implements state.Starter: snapshots have no routes to containers.
+// Start implements state.Starter: snapshots have no routes to containers, and no nftables tables.
 func (t *Task) Start(ctx context.Context, wake func()) (err error) {
 	if t.host, err = rtnl.Open(); err != nil {
 		return err
@@ -69,6 +73,13 @@ func (t *Task) Start(ctx context.Context, wake func()) (err error) {
 	t.watching.Go(func() {
 		event.Retry(ctx, t.log, "lost routes to containers are found only at a resync", func(ctx context.Context, _ func()) error {
 			return t.host.WatchRouteLoss(ctx, wake)
+		})
+	})
+	t.watching.Go(func() {
+		_ = nftables.WatchDeletedTables(ctx, func() { // without events, a resync finds them missing
+			if t.masquerades.Load() {
+				wake()
+			}
 		})
 	})
 	return nil
@@ -108,6 +119,12 @@ func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status,
 			masqueraded = append(masqueraded, a)
 		}
 		ipv6 := slices.ContainsFunc(a.Addresses, netip.Addr.Is6)
+		if bridge, ok := now.Host.LinkByName(a.Derived.Bridge); ok && bridge.Kind == "bridge" && veth.Master == 0 {
+			errs = append(errs, t.restorePort(h, veth, bridge))
+		}
+		if uplink, ok := now.Host.LinkByName(a.Derived.Parent); ok && (a.Derived.Bridge != "" || bytes.Equal(veth.MAC, link.GatewayMAC())) {
+			forward[uplink.Name] = forward[uplink.Name] || ipv6
+		}
 		if bridge, ok := now.Host.LinkByIndex(veth.Master); ok {
 			forward[bridge.Name] = forward[bridge.Name] || ipv6
 			bridged[bridge.Name] = append(bridged[bridge.Name], a.Attachment)
@@ -116,6 +133,7 @@ func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status,
 			errs = append(errs, t.restoreRoutes(h, veth, a))
 		}
 	}
+	t.masquerades.Store(len(masqueraded) > 0)
 	errs = append(errs, t.restoreMasquerading(ctx, h, masqueraded))
 	// Sorted, so that the same errors have the same text.
 	for _, name := range slices.Sorted(maps.Keys(bridged)) {
@@ -156,6 +174,15 @@ func (t *Task) restoreRoutes(h *rtnl.Handle, veth rtnl.Link, a ipam.AttachmentRe
 		}
 	}
 	return errors.Join(errs...)
+}
+
+// restorePort makes a host end a port of its bridge again, after that was deleted and created anew.
+func (t *Task) restorePort(h *rtnl.Handle, veth, bridge rtnl.Link) error {
+	err := link.AddBridgePort(h, veth.Index, bridge.Index)
+	if err == nil {
+		t.log.Info("restored a port of a bridge", "bridge", bridge.Name, "interface", veth.Name)
+	}
+	return ignoreGone(err)
 }
 
 // restoreGateways brings a bridge of hostgw up, and adds the gateway addresses of its containers. The kernel deletes those of IPv6 when

@@ -9,8 +9,6 @@ import (
 	"net/netip"
 	"slices"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/ledger"
 	"github.com/underlay-cni/underlay/pkg/attachment"
@@ -123,14 +121,13 @@ func setHost(h *rtnl.Handle, l rtnl.Link, own []rtnl.Addr, shim rtnl.Link) error
 	if err != nil {
 		return err
 	}
-	hosts := make(map[netip.Prefix]netip.Addr)
-	for _, a := range addrs {
-		if host, ok := link.HostAddr(own, a.Addr()); ok && !a.Addr().IsLinkLocalUnicast() {
-			hosts[a.Prefix] = host
-		}
+	container := attachment.Running{NL: h, Link: l}
+	hosts, err := container.HostAddresses(own)
+	if err != nil {
+		return err
 	}
 	if l.Kind == "ipvlan" && l.Mode != link.ModeL2 {
-		return errors.Join(attachment.ConnectContainerToHost(h, l.Index, hosts, nil), updateHostRoutes(h, l, nil, hosts))
+		return errors.Join(attachment.ConnectContainerToHost(h, l.Index, hosts, nil), container.UpdateHostRoutes(nil, hosts))
 	}
 	known, err := h.PermanentNeighs(l.Index)
 	errs := []error{err, attachment.ConnectContainerToHost(h, l.Index, hosts, shim.MAC)}
@@ -145,36 +142,9 @@ func setHost(h *rtnl.Handle, l rtnl.Link, own []rtnl.Addr, shim rtnl.Link) error
 			former = append(former, n.Dst)
 		}
 	}
-	errs = append(errs, updateHostRoutes(h, l, former, hosts))
+	errs = append(errs, container.UpdateHostRoutes(former, hosts))
 	for _, a := range former {
 		errs = append(errs, h.DeleteNeigh(l.Index, a))
-	}
-	return errors.Join(errs...)
-}
-
-// updateHostRoutes replaces former addresses of the host in a container's routes to it and to Services. hosts are the present ones.
-func updateHostRoutes(h *rtnl.Handle, l rtnl.Link, former []netip.Addr, hosts map[netip.Prefix]netip.Addr) error {
-	routes, err := h.AllRoutes() // including the table that the plugin underlay-networks adds
-	errs := []error{err}
-	for _, r := range routes {
-		if r.Index != l.Index || r.Table == unix.RT_TABLE_LOCAL {
-			continue
-		}
-		for addr, host := range hosts {
-			if host.Is4() != r.Dst.Addr().Is4() {
-				continue
-			}
-			if !addr.Masked().Contains(host) {
-				errs = append(errs, h.AddRoute(rtnl.Route{Index: l.Index, Dst: netip.PrefixFrom(host, host.BitLen()), Table: r.Table}))
-			}
-			if slices.Contains(former, r.Via) {
-				r.Via = host
-				errs = append(errs, h.ReplaceRoute(r))
-			}
-		}
-		if r.Dst.IsSingleIP() && slices.Contains(former, r.Dst.Addr()) {
-			errs = append(errs, h.DeleteRoute(r))
-		}
 	}
 	return errors.Join(errs...)
 }

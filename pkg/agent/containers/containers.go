@@ -1,0 +1,160 @@
+// Package containers is the agent's task that keeps in running containers what their ADD has taken from the host and the
+// cluster: the MTU, the routes of the cluster pool, the routes to the Services of the Network and, with guard, the routes
+// through the host's address. Package hostaccess does the latter for containers that use a host shim.
+//
+// The ledger has the values that each container got last; see ipam.Derived. The task enters a container only if one of
+// them has changed, and applies only the difference. So what the owner of a container has added, changed or deleted stays.
+package containers
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"maps"
+	"net/netip"
+	"reflect"
+	"slices"
+	"time"
+
+	"github.com/underlay-cni/underlay/ipam"
+	"github.com/underlay-cni/underlay/ipam/ledger"
+	"github.com/underlay-cni/underlay/pkg/agent/state"
+	"github.com/underlay-cni/underlay/pkg/attachment"
+	"github.com/underlay-cni/underlay/pkg/link"
+	"github.com/underlay-cni/underlay/pkg/netns"
+	"github.com/underlay-cni/underlay/pkg/rtnl"
+)
+
+// minAge is how old an attachment has to be: its ADD, or that of the next plugin, may not have finished.
+const minAge = 2 * time.Second
+
+// Task updates running containers; see the package comment.
+type Task struct {
+	Ledger *ledger.Ledger
+	Log    *slog.Logger
+}
+
+// Schedule implements state.Task.
+func (t Task) Schedule() state.Schedule {
+	return state.Schedule{Name: "containers", Failure: "running containers are not up to date", MinInterval: 200 * time.Millisecond,
+		On: state.Attachments | state.Interfaces | state.Pools | state.Networks}
+}
+
+// Sync implements state.Task.
+func (t Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status, err error) {
+	h, err := rtnl.Open()
+	if err != nil {
+		return out, err
+	}
+	defer h.Close()
+	s := newSources(now, h)
+	var errs []error
+	withoutHost := make(map[string]int) // by network
+	for _, a := range now.Ledger.Attachments {
+		if time.Since(a.Since).Abs() < minAge {
+			out.Again = minAge
+			continue
+		}
+		if len(s.services[a.Attachment.Network]) > 0 && !a.Derived.ReachesHost && a.Derived.Parent != "" && a.PoolUID != "" {
+			withoutHost[a.Attachment.Network]++
+		}
+		if reflect.DeepEqual(s.wanted(a), a.Derived) {
+			continue
+		}
+		if err := t.update(ctx, s, a.Attachment); err != nil {
+			errs = append(errs, fmt.Errorf("%s: %w", a.Attachment, err))
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(withoutHost)) {
+		out.Problem("ServicesNotReachable", fmt.Sprintf("%d containers were attached to network %q before it had services, and have no way to the host", withoutHost[name], name),
+			"restart them")
+	}
+	if len(errs) > 1 { // one cause may concern all containers
+		return out, fmt.Errorf("%w (and %d more)", errs[0], len(errs)-1)
+	}
+	return out, errors.Join(errs...)
+}
+
+// update changes one container, and then its record.
+func (t Task) update(ctx context.Context, s *sources, id ipam.AttachmentID) error {
+	a, addresses, found, err := t.Ledger.Attachment(ctx, id) // the snapshot may lack the last update
+	if err != nil || !found {
+		return err
+	}
+	old, want := a.Derived, s.wanted(a)
+	if reflect.DeepEqual(want, old) {
+		return nil
+	}
+	h, l, err := ledger.OpenLink(a)
+	if errors.Is(err, netns.ErrGone) || errors.Is(err, rtnl.ErrNotFound) {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	defer h.Close()
+	if l.Kind == "dummy" { // KubeVirt has given the link to a virtual machine
+		return nil
+	}
+	c := attachment.Running{NL: h, Link: l}
+	c.HostEnd, _ = s.host.HostEnd(id)
+	var errs [4]error
+	if want.MTU != old.MTU {
+		if want.OwnMTU, errs[0] = s.updateMTU(c, a, want.MTU); errs[0] != nil {
+			want.MTU, want.OwnMTU = old.MTU, old.OwnMTU
+		}
+	}
+	if !slices.Equal(want.HostAddresses, old.HostAddresses) {
+		if errs[1] = updateHostRoutes(c, old.HostAddresses, s.hostAddrs(a)); errs[1] != nil {
+			want.HostAddresses = old.HostAddresses
+		}
+	}
+	if !slices.EqualFunc(want.Routes, old.Routes, ipam.Route.Equal) {
+		if errs[2] = c.UpdatePoolRoutes(old.Routes, want.Routes, addresses); errs[2] != nil {
+			want.Routes = old.Routes
+		}
+	}
+	if !slices.Equal(want.Services, old.Services) {
+		if errs[3] = updateServices(c, a, want.Services, s.hostAddrs(a)); errs[3] != nil {
+			want.Services = old.Services
+		}
+	}
+	if err = errors.Join(errs[:]...); err == nil {
+		t.Log.Info("updated a running container", "network", id.Network, "container", id.ContainerID, "ifname", id.IfName)
+	}
+	if reflect.DeepEqual(want, old) {
+		return err
+	}
+	return errors.Join(err, t.Ledger.UpdateDerived(ctx, id, func(r *ipam.AttachmentRecord) {
+		if r.SameVersion(a) && r.Derived.MTUOf == old.MTUOf { // else a plugin has written it meanwhile
+			r.Derived = want
+		}
+	}))
+}
+
+// updateHostRoutes has a guarded container reach the host, and Services, at the addresses that the host has now.
+func updateHostRoutes(c attachment.Running, old []netip.Addr, now []rtnl.Addr) error {
+	hosts, err := c.HostAddresses(now)
+	if err != nil {
+		return err
+	}
+	return c.UpdateHostRoutes(slices.DeleteFunc(slices.Clone(old), func(a netip.Addr) bool { return has(now, a) }), hosts)
+}
+
+func has(addrs []rtnl.Addr, a netip.Addr) bool {
+	return slices.ContainsFunc(addrs, func(have rtnl.Addr) bool { return have.Addr() == a })
+}
+
+// updateServices changes the routes to Services. Redirects of the host would lead packets past kube-proxy.
+func updateServices(c attachment.Running, a ipam.AttachmentRecord, want []netip.Prefix, hostAddrs []rtnl.Addr) error {
+	ns, err := ledger.OpenNetns(a.Netns)
+	if err != nil {
+		return err
+	}
+	defer ns.Close()
+	if err := ns.Do(func() error { return link.IgnoreRedirects(c.Link.Name) }); err != nil {
+		return err
+	}
+	return c.UpdateServices(a.Derived.Services, want, hostAddrs)
+}
