@@ -171,8 +171,7 @@ deb: current ## a Debian package in bin/ (GOARCH=arm64, VERSION=1.2.3)
 	# The package has no folder conf. What the documents link to and the package has not is in the repository.
 	find "$$doc" -name '*.md' -exec sed -i -E -e 's#(\]\(| )conf/#\1#g' -e 's#\]\(\.\./((\.\./)+README\.md)#](\1#g' \
 		-e 's#\]\((\.\./)*((ipam|plugins|pkg|e2e)/|CONTRIBUTING|SECURITY)#](https://$(MODULE)/blob/main/\2#g' {} +
-	# The type of a network between nodes is not the name of a plugin.
-	find "$$doc/examples" "$$doc/docs/reference" -type f ! -name 'network*.json*' |
+	find "$$doc/examples" "$$doc/docs/reference" -type f |
 		xargs sed -i -E 's/("type": *")($(subst $() ,|,$(MAIN_PLUGINS)))"/\1underlay-\2"/g'
 	export SOURCE_DATE_EPOCH=$${SOURCE_DATE_EPOCH:-$$($(GIT) log -1 --format=%ct 2>/dev/null || date +%s)}
 	printf 'underlay (%s) unstable; urgency=medium\n\n  * The changes are in the history of the source.\n\n -- %s  %s\n' \

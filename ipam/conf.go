@@ -66,7 +66,7 @@ func Load(object json.RawMessage, network string, runtimeRanges [][]json.RawMess
 		c.Routes = make([]Route, 0, len(j.Routes))
 	}
 	for i, raw := range j.Routes {
-		r, err := loadRoute(raw, fmt.Sprintf("ipam.routes[%d]", i))
+		r, err := LoadRoute(raw, fmt.Sprintf("ipam.routes[%d]", i))
 		if err != nil {
 			return Config{}, err
 		}
@@ -117,7 +117,7 @@ func (c *Config) loadPool(j configJSON, network string, runtimeRanges [][]json.R
 		{"cooldown", j.Cooldown != ""}, {"quarantine", j.Quarantine != ""}, {"sticky", j.Sticky != ""}, {"stickyFor", j.StickyFor != ""},
 	} {
 		if k.isSet {
-			return FieldErrorf("ipam."+k.key, "cannot be combined with ipam.pool: it is set in cluster pool %q; see: underlayctl pool update", j.Pool)
+			return FieldErrorf("ipam."+k.key, "cannot be combined with ipam.pool: it is set in cluster pool %q; see: underlayctl describe ippool %[1]s", j.Pool)
 		}
 	}
 	return nil
@@ -159,12 +159,12 @@ func loadDuration(path, s string, def time.Duration) (time.Duration, error) {
 
 // loadRangeSets loads the range sets of the configuration, and those of the runtime before them.
 func (c *Config) loadRangeSets(j configJSON, runtimeRanges [][]json.RawMessage) error {
-	sets, err := loadRangeSets("runtimeConfig.ipRanges", runtimeRanges, false)
+	sets, err := loadRangeSets("runtimeConfig.ipRanges", runtimeRanges)
 	if err != nil {
 		return err
 	}
 	if j.Subnet != "" {
-		r, err := loadRange(rangeJSON{j.Subnet, j.RangeStart, j.RangeEnd, j.Gateway, j.Exclude}, "ipam", false)
+		r, err := loadRange(rangeJSON{j.Subnet, j.RangeStart, j.RangeEnd, j.Gateway, j.Exclude}, "ipam")
 		if err != nil {
 			return err
 		}
@@ -172,7 +172,7 @@ func (c *Config) loadRangeSets(j configJSON, runtimeRanges [][]json.RawMessage) 
 	} else if j.RangeStart != "" || j.RangeEnd != "" || j.Gateway != "" || len(j.Exclude) > 0 {
 		return FieldErrorf("ipam.subnet", "is missing, and needed by rangeStart, rangeEnd, gateway and exclude")
 	}
-	listed, err := loadRangeSets("ipam.ranges", j.Ranges, false)
+	listed, err := loadRangeSets("ipam.ranges", j.Ranges)
 	if err != nil {
 		return err
 	}

@@ -101,7 +101,7 @@ func TestLoadRefuses(t *testing.T) {
 		{"cluster pool and rangeEnd", `{"pool":"a","rangeEnd":"10.0.0.5"}`, `ipam.rangeEnd: cannot be combined with ipam.pool`, CodeInvalidConfig},
 		{"cluster pool and gateway", `{"pool":"a","gateway":"10.0.0.1"}`, `ipam.gateway: cannot be combined with ipam.pool`, CodeInvalidConfig},
 		{"cluster pool and exclude", `{"pool":"a","exclude":["10.0.0.1"]}`, `ipam.exclude: cannot be combined with ipam.pool`, CodeInvalidConfig},
-		{"cluster pool and cooldown", `{"pool":"a","cooldown":"5s"}`, `ipam.cooldown: cannot be combined with ipam.pool: it is set in cluster pool "a"; see: underlayctl pool update`, CodeInvalidConfig},
+		{"cluster pool and cooldown", `{"pool":"a","cooldown":"5s"}`, `ipam.cooldown: cannot be combined with ipam.pool: it is set in cluster pool "a"; see: underlayctl describe ippool a`, CodeInvalidConfig},
 		{"cluster pool and quarantine", `{"pool":"a","quarantine":"5s"}`, `ipam.quarantine: cannot be combined with ipam.pool`, CodeInvalidConfig},
 		{"cluster pool and sticky", `{"pool":"a","sticky":"required"}`, `ipam.sticky: cannot be combined with ipam.pool`, CodeInvalidConfig},
 		{"cluster pool and stickyFor", `{"pool":"a","stickyFor":"5s"}`, `ipam.stickyFor: cannot be combined with ipam.pool`, CodeInvalidConfig},
@@ -184,7 +184,7 @@ func TestRoutesOf(t *testing.T) {
 		{name: "the same in another order", pool: `[{"dst":"0.0.0.0/0"},{"dst":"::/0","table":5,"scope":0}]`, conf: `[{"dst":"::/0","scope":0,"table":5},{"dst":"0.0.0.0/0"}]`,
 			want: `[{"dst":"0.0.0.0/0"},{"dst":"::/0","table":5,"scope":0}]`},
 		{name: "others", pool: `[{"dst":"0.0.0.0/0"}]`, conf: `[{"dst":"0.0.0.0/0","mtu":1400}]`,
-			refused: `ipam.routes: [{"dst":"0.0.0.0/0","mtu":1400}] differ from those of pool "red", which are [{"dst":"0.0.0.0/0"}]; remove them here, or change the pool: underlayctl pool update`},
+			refused: `ipam.routes: [{"dst":"0.0.0.0/0","mtu":1400}] differ from those of pool "red", which are [{"dst":"0.0.0.0/0"}]; remove them here, or change the pool`},
 		{name: "more", pool: `[{"dst":"::/0"}]`, conf: `[{"dst":"::/0"},{"dst":"0.0.0.0/0"}]`, refused: `ipam.routes: [{"dst":"::/0"},{"dst":"0.0.0.0/0"}] differ`},
 		{name: "another table", pool: `[{"dst":"::/0","table":5}]`, conf: `[{"dst":"::/0"}]`, refused: `ipam.routes: `},
 	}
@@ -195,9 +195,13 @@ func TestRoutesOf(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		routes, err := LoadRoutes(raw)
-		if err != nil {
-			t.Fatal(err)
+		var routes []Route
+		for _, text := range raw {
+			r, err := LoadRoute(text, "route")
+			if err != nil {
+				t.Fatal(err)
+			}
+			routes = append(routes, r)
 		}
 		return routes
 	}

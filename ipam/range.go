@@ -27,19 +27,33 @@ type loadedSet struct {
 	paths  []string
 }
 
-// LoadRanges parses range sets in the form of host-local. They must not overlap. Ranges of a routed pool have no
-// gateway; see RangeSet.WithBlocks. Errors are *FieldError with a path that begins with "ranges".
-func LoadRanges(ranges [][]json.RawMessage, routed bool) ([]RangeSet, error) {
-	sets, err := loadRangeSets("ranges", ranges, routed)
-	if err != nil {
-		return nil, err
-	}
-	return checkOverlaps(sets)
+// RangeText is a range as users write it. Only Subnet is required.
+type RangeText struct {
+	Subnet, Start, End, Gateway string
+	Exclude                     []string
 }
 
-func loadRangeSets(path string, list [][]json.RawMessage, routed bool) (sets []loadedSet, err error) {
+// LoadRangeSet parses the ranges of one family of a cluster pool, which must not overlap. A range without a gateway has
+// none. Errors are *FieldError; path is that of the list.
+func LoadRangeSet(path string, ranges []RangeText) (RangeSet, error) {
+	s, err := loadSet(path, len(ranges), func(i int, path string) (Range, error) { return ranges[i].load(path, "start", "end") })
+	if err == nil {
+		_, err = checkOverlaps([]loadedSet{s})
+	}
+	return s.ranges, err
+}
+
+// loadRangeSets parses range sets in the form of host-local.
+func loadRangeSets(path string, list [][]json.RawMessage) (sets []loadedSet, err error) {
 	for i, ranges := range list {
-		s, err := loadRangeSet(fmt.Sprintf("%s[%d]", path, i), ranges, routed)
+		s, err := loadSet(fmt.Sprintf("%s[%d]", path, i), len(ranges), func(i int, path string) (Range, error) {
+			var j rangeJSON
+			// nerdctl also writes the value of --ip-range into the range.
+			if err := DecodeStrict(ranges[i], path, &j, "ipRange"); err != nil {
+				return Range{}, err
+			}
+			return loadRange(j, path)
+		})
 		if err != nil {
 			return nil, err
 		}
@@ -48,18 +62,14 @@ func loadRangeSets(path string, list [][]json.RawMessage, routed bool) (sets []l
 	return sets, nil
 }
 
-func loadRangeSet(path string, ranges []json.RawMessage, routed bool) (s loadedSet, err error) {
-	if len(ranges) == 0 {
+// loadSet calls load for each of the n ranges of a set.
+func loadSet(path string, n int, load func(i int, path string) (Range, error)) (s loadedSet, err error) {
+	if n == 0 {
 		return s, FieldErrorf(path, "a range set needs at least one range")
 	}
-	for i, raw := range ranges {
+	for i := range n {
 		path := fmt.Sprintf("%s[%d]", path, i)
-		var j rangeJSON
-		// nerdctl also writes the value of --ip-range into the range.
-		if err := DecodeStrict(raw, path, &j, "ipRange"); err != nil {
-			return s, err
-		}
-		r, err := loadRange(j, path, routed)
+		r, err := load(i, path)
 		if err != nil {
 			return s, err
 		}
@@ -90,10 +100,17 @@ func checkOverlaps(sets []loadedSet) (out []RangeSet, err error) {
 	return out, nil
 }
 
-// loadRange checks a range and sets defaults: all hosts of the subnet, and its first address as the
-// gateway if it has more than two addresses, as host-local does. In a routed pool each block has a
-// gateway instead.
-func loadRange(j rangeJSON, path string, routed bool) (Range, error) {
+// loadRange parses a range in the form of host-local. As there, the gateway is by default the first address of a subnet
+// that has more than two.
+func loadRange(j rangeJSON, path string) (Range, error) {
+	if p, err := netip.ParsePrefix(j.Subnet); err == nil && j.Gateway == "" && p.Addr().BitLen()-p.Bits() > 1 {
+		j.Gateway = hostsOf(p).First.String()
+	}
+	return RangeText{j.Subnet, j.RangeStart, j.RangeEnd, j.Gateway, j.Exclude}.load(path, "rangeStart", "rangeEnd")
+}
+
+// load checks a range, which has all hosts of the subnet by default. The keys of Start and End are for errors.
+func (j RangeText) load(path, startKey, endKey string) (Range, error) {
 	if j.Subnet == "" {
 		return Range{}, FieldErrorf(path+".subnet", "is missing")
 	}
@@ -112,17 +129,14 @@ func loadRange(j rangeJSON, path string, routed bool) (Range, error) {
 	}
 	hosts := hostsOf(subnet)
 	r := Range{Subnet: subnet, Interval: hosts}
-	if r.First, err = bound(path+".rangeStart", j.RangeStart, r.First, subnet, hosts); err != nil {
+	if r.First, err = bound(path+"."+startKey, j.Start, r.First, subnet, hosts); err != nil {
 		return Range{}, err
 	}
-	if r.Last, err = bound(path+".rangeEnd", j.RangeEnd, r.Last, subnet, hosts); err != nil {
+	if r.Last, err = bound(path+"."+endKey, j.End, r.Last, subnet, hosts); err != nil {
 		return Range{}, err
 	}
 	if r.Last.Less(r.First) {
-		return Range{}, FieldErrorf(path+".rangeEnd", "%s comes before rangeStart %s", r.Last, r.First)
-	}
-	if j.Gateway != "" && routed {
-		return Range{}, FieldErrorf(path+".gateway", "%s is not allowed in a routed pool: the first usable address of each block is its gateway; remove the key", j.Gateway)
+		return Range{}, FieldErrorf(path+"."+endKey, "%s comes before %s %s", r.Last, startKey, r.First)
 	}
 	if j.Gateway != "" {
 		if r.Gateway, err = loadAddr(path+".gateway", j.Gateway); err != nil {
@@ -136,8 +150,6 @@ func loadRange(j rangeJSON, path string, routed bool) (Range, error) {
 		case !g.IsGlobalUnicast() && !g.IsLinkLocalUnicast():
 			return Range{}, FieldErrorf(path+".gateway", "%s cannot be the address of a router", g)
 		}
-	} else if subnet.Addr().BitLen()-subnet.Bits() > 1 && !routed {
-		r.Gateway = hosts.First
 	}
 	if r.Exclude, err = exclusions(j.Exclude, path+".exclude", r); err != nil {
 		return Range{}, err

@@ -41,26 +41,12 @@ func (p Pool) RoutesOf(configured []Route) ([]Route, error) {
 	// Routes always have a JSON form.
 	here, _ := json.Marshal(configured)
 	there, _ := json.Marshal(p.Routes)
-	return nil, FieldErrorf("ipam.routes", "%s differ from those of pool %q, which are %s; remove them here, or change the pool: underlayctl pool update", here, p.Name, there)
+	return nil, FieldErrorf("ipam.routes", "%s differ from those of pool %q, which are %s; remove them here, or change the pool", here, p.Name, there)
 }
 
 // sameRoutes compares lists in any order.
 func sameRoutes(a, b []Route) bool {
 	return len(a) == len(b) && !slices.ContainsFunc(a, func(r Route) bool { return !slices.ContainsFunc(b, r.Equal) })
-}
-
-// LoadRoutes parses routes in the form of the CNI specification. Errors are *FieldError with a path that begins
-// with "routes".
-func LoadRoutes(routes []json.RawMessage) ([]Route, error) {
-	var out []Route
-	for i, raw := range routes {
-		r, err := loadRoute(raw, fmt.Sprintf("routes[%d]", i))
-		if err != nil {
-			return nil, err
-		}
-		out = append(out, r)
-	}
-	return out, nil
 }
 
 type routeJSON struct {
@@ -73,7 +59,8 @@ type routeJSON struct {
 	Scope    *int   `json:"scope"`
 }
 
-func loadRoute(raw json.RawMessage, path string) (Route, error) {
+// LoadRoute parses a route in the form of the CNI specification. Errors are *FieldError; path is that of the route.
+func LoadRoute(raw json.RawMessage, path string) (Route, error) {
 	var j routeJSON
 	if err := DecodeStrict(raw, path, &j); err != nil {
 		return Route{}, err

@@ -2,11 +2,8 @@ package ipam
 
 import (
 	"encoding/json"
-	"errors"
-	"fmt"
 	"math"
 	"net/netip"
-	"strings"
 	"testing"
 
 	"github.com/google/go-cmp/cmp"
@@ -15,15 +12,19 @@ import (
 // cut loads a range set of a routed pool.
 func cut(t *testing.T, bits int, ranges ...string) RangeSet {
 	t.Helper()
-	var raws []json.RawMessage
-	for _, r := range ranges {
-		raws = append(raws, json.RawMessage(r))
+	texts := make([]RangeText, len(ranges))
+	for i, r := range ranges {
+		var j rangeJSON
+		if err := json.Unmarshal([]byte(r), &j); err != nil {
+			t.Fatal(err)
+		}
+		texts[i] = RangeText{j.Subnet, j.RangeStart, j.RangeEnd, j.Gateway, j.Exclude}
 	}
-	sets, err := LoadRanges([][]json.RawMessage{raws}, true)
+	set, err := LoadRangeSet("ranges", texts)
 	if err != nil {
 		t.Fatal(err)
 	}
-	return sets[0].WithBlocks(bits)
+	return set.WithBlocks(bits)
 }
 
 // TestWithBlocks: the first address of each block, the gateway after it and, for IPv4,
@@ -135,18 +136,11 @@ func TestUnusableReason(t *testing.T) {
 	}
 }
 
-// TestRoutedGateway: a range of a routed pool cannot have a gateway, not even one that is
-// excluded from allocation.
-func TestRoutedGateway(t *testing.T) {
+// TestNoGateway: unlike a range of host-local, that of a cluster pool has no gateway by default.
+func TestNoGateway(t *testing.T) {
 	t.Parallel()
-	raw := func(s string) [][]json.RawMessage { return [][]json.RawMessage{{json.RawMessage(s)}} }
-	_, err := LoadRanges(raw(`{"subnet":"10.5.0.0/16","gateway":"10.5.0.1"}`), true)
-	var field *FieldError
-	if !errors.As(err, &field) || field.Path != "ranges[0][0].gateway" || !strings.Contains(fmt.Sprint(err), "remove the key") {
-		t.Errorf("a gateway: %v", err)
-	}
-	sets, err := LoadRanges(raw(`{"subnet":"10.5.0.0/16"}`), true)
-	if err != nil || sets[0][0].Gateway.IsValid() || len(sets[0][0].Exclude) > 0 {
-		t.Errorf("without: %+v, %v", sets, err)
+	set, err := LoadRangeSet("ranges", []RangeText{{Subnet: "10.5.0.0/24"}})
+	if err != nil || set[0].Gateway.IsValid() || set.Size() != 254 {
+		t.Errorf("%+v, %v", set, err)
 	}
 }

@@ -23,427 +23,1834 @@ metadata:
   namespace: underlay
 ---
 # Source: underlay/templates/crds.yaml
-# The objects of a cluster: pools, networks, blocks and settings for BGP. They are no part of the chart's folder for CRDs, which an upgrade
-# ignores. To delete them takes kubectl: Argo CD ignores the annotation of Helm when it prunes, so they also have its own.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
-  name: ippools.underlay-cni.github.io
-  annotations: {helm.sh/resource-policy: keep, argocd.argoproj.io/sync-options: Prune=false}
-spec:
-  group: underlay-cni.github.io
-  scope: Cluster
-  names: {kind: IPPool, listKind: IPPoolList, plural: ippools, singular: ippool, shortNames: [ipp]}
-  versions:
-    - name: v1alpha1
-      served: true
-      storage: true
-      subresources: {status: {}}
-      additionalPrinterColumns:
-        - {name: Mode, type: string, jsonPath: .spec.mode}
-        - {name: Subnet, type: string, jsonPath: ".spec.ranges[0][0].subnet"}
-        - {name: Second subnet, type: string, jsonPath: ".spec.ranges[1][0].subnet"}
-        - {name: Usable, type: integer, jsonPath: .status.usable}
-        - {name: Free, type: integer, jsonPath: .status.free}
-        - {name: Nodes, type: integer, jsonPath: .status.nodes}
-        - {name: Ready, type: string, jsonPath: '.status.conditions[?(@.type=="Ready")].status'}
-        - {name: Reason, type: string, jsonPath: '.status.conditions[?(@.type=="Ready")].reason'}
-        - {name: Tenant, type: string, jsonPath: .spec.tenant, priority: 1}
-        - {name: Age, type: date, jsonPath: .metadata.creationTimestamp}
-      schema:
-        openAPIV3Schema:
-          description: A set of addresses that the nodes of the cluster share.
-          type: object
-          required: [spec]
-          x-kubernetes-validations:
-            # The controller writes "usable" for valid pools alone. One that never was may be corrected.
-            - rule: >-
-                self.spec.mode == oldSelf.spec.mode && (has(self.spec.tenant) ? self.spec.tenant : '') == (has(oldSelf.spec.tenant) ? oldSelf.spec.tenant : '')
-                && (has(self.spec.blockSize) ? self.spec.blockSize : 0) == (has(oldSelf.spec.blockSize) ? oldSelf.spec.blockSize : 0)
-                && (has(self.spec.blockSizeIPv6) ? self.spec.blockSizeIPv6 : 0) == (has(oldSelf.spec.blockSizeIPv6) ? oldSelf.spec.blockSizeIPv6 : 0)
-                || has(oldSelf.status) && !has(oldSelf.status.usable) && has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(c, c.reason == 'Invalid')
-              message: mode, tenant, blockSize and blockSizeIPv6 cannot be changed; create another pool
-          properties:
-            spec:
-              type: object
-              required: [mode, ranges]
-              x-kubernetes-validations:
-                - rule: "!has(self.sticky) || self.mode == 'flat' && (!has(self.blockSize) || self.blockSize == 32) && (!has(self.blockSizeIPv6) || self.blockSizeIPv6 == 128)"
-                  message: sticky needs mode flat, without blockSize and blockSizeIPv6
-                - {rule: "!has(self.stickyFor) || has(self.sticky)", message: stickyFor needs sticky}
-              properties:
-                tenant:
-                  description: |-
-                    Address space of a flat pool: those of different tenants may overlap. Set it only for networks that are separate at layer 2, such as
-                    VLANs, not for each team. Routed pools must not overlap, whatever their tenants.
-                  type: string
-                mode:
-                  description: |-
-                    flat: any address may be on any node (macvlan, ipvlan in mode l2, VXLAN segments).
-                    routed: each node has whole blocks, to which the other nodes have routes.
-                  type: string
-                  enum: [flat, routed]
-                ranges:
-                  description: Each inner list is a range set, and gives every container one address. Two sets make dual stack.
-                  type: array
-                  minItems: 1
-                  items:
-                    type: array
-                    minItems: 1
-                    items:
-                      type: object
-                      required: [subnet]
-                      properties:
-                        subnet: {type: string, format: cidr}
-                        rangeStart: {type: string, description: First address to allocate.}
-                        rangeEnd: {type: string, description: Last address to allocate.}
-                        gateway: {type: string, description: "Default: the first address of the subnet. Blocks of a routed pool have their own."}
-                        exclude:
-                          description: Addresses, prefixes, or first-last.
-                          type: array
-                          items: {type: string}
-                routes:
-                  description: Routes of the containers.
-                  type: array
-                  items:
-                    type: object
-                    required: [dst]
-                    properties:
-                      dst: {type: string}
-                      gw: {type: string}
-                      mtu: {type: integer}
-                      advmss: {type: integer}
-                      priority: {type: integer}
-                      table: {type: integer}
-                      scope: {type: integer}
-                blockSize:
-                  description: "Prefix length of IPv4 blocks; default: 32 in a flat pool, 26 in a routed one."
-                  type: integer
-                  minimum: 1
-                  maximum: 32
-                blockSizeIPv6:
-                  description: "Prefix length of IPv6 blocks; default: 128 in a flat pool, 122 in a routed one."
-                  type: integer
-                  minimum: 1
-                  maximum: 128
-                sticky:
-                  description: |-
-                    Reserves a released address for its owner, on all nodes.
-                    preferred: others get it if the pool has no free address.
-                    required: others get it only after stickyFor. Only for StatefulSets: each pod of a Deployment or Job has another name, and would
-                    reserve another address.
-                  type: string
-                  enum: [preferred, required]
-                stickyFor: {type: string, pattern: "^(0|([0-9.]+(h|m|s|ms))+)$", description: "A duration; default: 24h."}
-                cooldown: {type: string, pattern: "^(0|([0-9.]+(h|m|s|ms))+)$", description: "How long a released address is not used again; default: 30s."}
-                quarantine: {type: string, pattern: "^(0|([0-9.]+(h|m|s|ms))+)$", description: "How long an address that another machine uses is not allocated; default: 10m."}
-                quota:
-                  description: |-
-                    How many addresses nodes may hold, in all range sets; default: no limit. Whole blocks count: with a quota of 256, a routed pool with the
-                    default blockSize has blocks for four nodes.
-                  type: integer
-                  format: int64
-                  minimum: 0
-                namespaces:
-                  description: |-
-                    Namespaces whose pods may choose the pool by the annotation underlay-cni.github.io/pool; default: all. Pods of a Network
-                    with this pool get its addresses in any case.
-                  type: array
-                  minItems: 1
-                  items: {type: string}
-            status:
-              description: Written by the controller.
-              type: object
-              properties:
-                usable: {type: integer, format: int64, description: "Usable addresses within the quota, of the range set with the fewest unused ones."}
-                free: {type: integer, format: int64, description: "Unused addresses of that range set. Those in blocks of more than one address count as used, and so do reserved ones with sticky required."}
-                nodes: {type: integer, description: Number of nodes that hold blocks.}
-                reason: {type: string, description: Why no addresses are allocated from the pool.}
-                conditions:
-                  description: "Ready: pods get addresses of the pool. If not, the reason is Invalid, Overlap, QuotaTooSmall or Deleting."
-                  type: array
-                  maxItems: 8
-                  x-kubernetes-list-type: map
-                  x-kubernetes-list-map-keys: [type]
-                  items:
-                    type: object
-                    required: [type, status, reason, message, lastTransitionTime]
-                    properties:
-                      type: {type: string, maxLength: 316}
-                      status: {type: string, enum: ["True", "False", Unknown]}
-                      reason: {type: string, minLength: 1, maxLength: 1024, pattern: "^[A-Za-z]([A-Za-z0-9_,:]*[A-Za-z0-9_])?$"}
-                      message: {type: string, maxLength: 32768}
-                      lastTransitionTime: {type: string, format: date-time}
-                      observedGeneration: {type: integer, format: int64, minimum: 0, description: metadata.generation of the specification that the condition is about.}
----
-# Source: underlay/templates/crds.yaml
-apiVersion: apiextensions.k8s.io/v1
-kind: CustomResourceDefinition
-metadata:
-  name: networks.underlay-cni.github.io
-  annotations: {helm.sh/resource-policy: keep, argocd.argoproj.io/sync-options: Prune=false}
-spec:
-  group: underlay-cni.github.io
-  scope: Cluster
-  names: {kind: Network, listKind: NetworkList, plural: networks, singular: network, shortNames: [unet]}
-  versions:
-    - name: v1alpha1
-      served: true
-      storage: true
-      subresources: {status: {}}
-      additionalPrinterColumns:
-        - {name: Type, type: string, jsonPath: .spec.type}
-        - {name: Pool, type: string, jsonPath: .spec.pool}
-        - {name: Interface, type: string, jsonPath: .spec.interface}
-        - {name: Namespaces, type: string, jsonPath: .spec.namespaces}
-        - {name: Ready, type: string, jsonPath: '.status.conditions[?(@.type=="Ready")].status'}
-        - {name: Reason, type: string, jsonPath: '.status.conditions[?(@.type=="Ready")].reason'}
-        - {name: VNI, type: integer, jsonPath: .status.vni, priority: 1}
-        - {name: Tenant, type: string, jsonPath: .spec.tenant, priority: 1}
-        - {name: Age, type: date, jsonPath: .metadata.creationTimestamp}
-      schema:
-        openAPIV3Schema:
-          description: |-
-            How pods are attached to an interface of the nodes (macvlan, ipvlan) or to a VXLAN segment, or how the nodes that have
-            blocks of a pool reach each other (hostgw, vxlan).
-          type: object
-          required: [spec]
-          properties:
-            spec:
-              type: object
-              required: [type]
-              x-kubernetes-validations:
-                - {rule: "!(self.type in ['macvlan', 'ipvlan']) || has(self.interface)", message: "interface is required with the types macvlan and ipvlan"}
-                - {rule: "self.type == 'segment' || has(self.pool)", message: pool is required}
-                - rule: "!has(self.mode) || self.type == (self.mode in ['l2', 'l3', 'l3s'] ? 'ipvlan' : 'macvlan')"
-                  message: "macvlan has the modes bridge, private, vepa, passthru and source; ipvlan has l2, l3 and l3s; other types have none"
-                - rule: "!has(self.guard) || !self.guard || !has(self.mode) || self.mode in ['bridge', 'private', 'vepa', 'l2']"
-                  message: "guard needs the mode bridge, private or vepa of macvlan, or l2 of ipvlan"
-                - rule: "!has(self.services) || size(self.services) == 0 || has(self.guard) && self.guard || !has(self.mode) || self.mode in ['bridge', 'l2', 'l3', 'l3s']"
-                  message: "with macvlan, services need the mode bridge, or guard: true"
-                - rule: "!has(self.allowedMACs) || size(self.allowedMACs) == 0 || has(self.guard) && self.guard && self.type in ['macvlan', 'segment']"
-                  message: "allowedMACs needs guard: true, and the type macvlan or segment"
-                - rule: "!has(self.allowedEtherTypes) || size(self.allowedEtherTypes) == 0 || has(self.guard) && self.guard && self.type in ['macvlan', 'segment']"
-                  message: "allowedEtherTypes needs guard: true, and the type macvlan or segment"
-              properties:
-                tenant: {type: string, description: That of the pool.}
-                pool: {type: string, description: Name of the IPPool; not needed for a segment.}
-                type:
-                  description: |-
-                    hostgw: routes to the address of the other node.
-                    vxlan: routes through a VXLAN tunnel.
-                    segment: one L2 network over all nodes that have attachments in it.
-                    macvlan, ipvlan: pods are on the network of an interface of the nodes.
-                  type: string
-                  enum: [macvlan, ipvlan, segment, hostgw, vxlan]
-                interface:
-                  type: string
-                  description: "Interface of the nodes, by its name or an alternative name. Default of a segment: that of the default route."
-                vlan: {type: integer, minimum: 1, maximum: 4094, description: VLAN on the interface.}
-                mode: {type: string, enum: [bridge, private, vepa, passthru, source, l2, l3, l3s], description: "Mode of macvlan (default: bridge) or ipvlan (default: l2)."}
-                services:
-                  description: |-
-                    Ranges of the cluster's Services, such as 10.96.0.0/12. With macvlan and ipvlan, pods reach them by their node.
-                    Not needed if another interface of the pods has the default route.
-                  type: array
-                  items: {type: string, format: cidr}
-                guard:
-                  type: boolean
-                  description: "Pods can send only with their own addresses, and network policies apply: NetworkPolicy on the primary network of pods, else MultiNetworkPolicy."
-                allowedAddresses:
-                  description: "With guard: further addresses and prefixes that pods may use, such as the virtual address of keepalived."
-                  type: array
-                  items: {type: string}
-                allowedMACs:
-                  description: "With guard, on macvlan and segment: further MAC addresses that pods may use, and prefixes such as 52:54:00:00:00:00/24."
-                  type: array
-                  items: {type: string}
-                allowedEtherTypes:
-                  description: 'With guard, on macvlan and segment: protocols that pods may use besides ARP, IPv4 and IPv6, such as "0x88cc" for LLDP.'
-                  type: array
-                  maxItems: 8
-                  items: {type: string, pattern: "^0[xX][0-9a-fA-F]{3,4}$"}
-                acceptRA:
-                  type: boolean
-                  description: "With macvlan, and ipvlan in mode l2: pods also take addresses and routes from router advertisements; with guard, only routes."
-                namespaces:
-                  description: |-
-                    Namespaces whose pods may use the network, by the annotation k8s.v1.cni.cncf.io/networks. "*" is all of them. Each has
-                    a NetworkAttachmentDefinition of the same name.
-                  type: array
-                  items: {type: string}
-                vni: {type: integer, minimum: 0, maximum: 16777215, description: "Unlike that of any other network; default: allocated."}
-                port: {type: integer, minimum: 0, maximum: 65535, description: "UDP port of VXLAN; default: 8472."}
-                directRouting: {type: boolean, description: Routes without VXLAN between nodes that share a subnet.}
-                viaRouters:
-                  type: boolean
-                  description: "With hostgw: nodes on other links are reached through the site's routers, which need routes to the nodes' blocks, by BGP or static ones."
-            status:
-              description: Written by the controller.
-              type: object
-              properties:
-                vni: {type: integer, description: "VNI in use. The network keeps it if a later manifest has none."}
-                conditions:
-                  description: "Ready: pods can use the network. If not, the reason is Invalid, PoolNotReady, VNIPending, DefinitionFailed or Deleting."
-                  type: array
-                  x-kubernetes-list-type: map
-                  x-kubernetes-list-map-keys: [type]
-                  items:
-                    type: object
-                    required: [type, status, reason, message, lastTransitionTime]
-                    properties:
-                      type: {type: string, maxLength: 316}
-                      status: {type: string, enum: ["True", "False", Unknown]}
-                      reason: {type: string, minLength: 1, maxLength: 1024, pattern: "^[A-Za-z]([A-Za-z0-9_,:]*[A-Za-z0-9_])?$"}
-                      message: {type: string, maxLength: 32768}
-                      lastTransitionTime: {type: string, format: date-time}
-                      observedGeneration: {type: integer, format: int64, minimum: 0, description: metadata.generation of the specification that the condition is about.}
----
-# Source: underlay/templates/crds.yaml
-apiVersion: apiextensions.k8s.io/v1
-kind: CustomResourceDefinition
-metadata:
-  name: ipblocks.underlay-cni.github.io
-  annotations: {helm.sh/resource-policy: keep, argocd.argoproj.io/sync-options: Prune=false}
-spec:
-  group: underlay-cni.github.io
-  scope: Cluster
-  names: {kind: IPBlock, listKind: IPBlockList, plural: ipblocks, singular: ipblock, shortNames: [ipb]}
-  versions:
-    - name: v1alpha1
-      served: true
-      storage: true
-      additionalPrinterColumns:
-        - {name: CIDR, type: string, jsonPath: .spec.cidr}
-        - {name: Node, type: string, jsonPath: .spec.node}
-        - {name: In use, type: boolean, jsonPath: .spec.inUse}
-        - {name: Owner, type: string, jsonPath: .spec.owner}
-        - {name: MAC, type: string, jsonPath: .spec.mac, priority: 1}
-        - {name: Age, type: date, jsonPath: .metadata.creationTimestamp}
-      schema:
-        openAPIV3Schema:
-          description: |-
-            A range of addresses of an IPPool that one node holds. Agents write these objects; after a change by hand
-            two containers may get the same address.
-          type: object
-          required: [spec]
-          properties:
-            spec:
-              type: object
-              required: [poolUID, cidr]
-              properties:
-                poolUID: {type: string, description: metadata.uid of the IPPool.}
-                cidr: {type: string}
-                node: {type: string, description: Node that holds the block; none if it is reserved for the owner.}
-                ledger: {type: string, description: ID of the node's ledger that claimed the block.}
-                owner: {type: string, description: "Pod (namespace/name) or container that uses the address, had it last, or for which it is reserved."}
-                inUse: {type: boolean, description: "A container uses an address of this block, or one is quarantined."}
-                mac: {type: string, description: MAC address of the interface that uses the address.}
-                reservedAt: {type: string, format: date-time}
-                releaseRequestedAt: {type: string, format: date-time, description: When the node was asked to release the block.}
----
-# Source: underlay/templates/crds.yaml
-apiVersion: apiextensions.k8s.io/v1
-kind: CustomResourceDefinition
-metadata:
+  annotations:
+    argocd.argoproj.io/sync-options: Prune=false
+    controller-gen.kubebuilder.io/version: v0.22.0
+    helm.sh/resource-policy: keep
   name: bgpconfigurations.underlay-cni.github.io
-  annotations: {helm.sh/resource-policy: keep, argocd.argoproj.io/sync-options: Prune=false}
 spec:
   group: underlay-cni.github.io
+  names:
+    categories:
+    - underlay
+    kind: BGPConfiguration
+    listKind: BGPConfigurationList
+    plural: bgpconfigurations
+    shortNames:
+    - bgpconf
+    singular: bgpconfiguration
   scope: Cluster
-  names: {kind: BGPConfiguration, listKind: BGPConfigurationList, plural: bgpconfigurations, singular: bgpconfiguration, shortNames: [bgpconf]}
   versions:
-    - name: v1alpha1
-      served: true
-      storage: true
-      additionalPrinterColumns:
-        - {name: AS, type: integer, jsonPath: .spec.as}
-        - {name: Nodes, type: string, jsonPath: .spec.nodeSelector}
-        - {name: Age, type: date, jsonPath: .metadata.creationTimestamp}
-      schema:
-        openAPIV3Schema:
-          description: |-
-            How nodes announce the addresses of their pods to routers by BGP: the blocks of networks with viaRouters. If several objects
-            select a node, the first one by name applies. A change of as, holdTime or gracefulRestart, and the removal of bfd, end the
-            sessions: routers drop the routes of all these nodes for some seconds.
-          type: object
-          required: [spec]
-          properties:
-            spec:
-              type: object
-              required: [as]
-              x-kubernetes-validations:
-                - {rule: "!has(self.bfd) || !has(self.routers) || self.routers.all(r, !has(r.ttlSecurity) || !r.ttlSecurity)", message: ttlSecurity cannot be used with bfd}
-              properties:
-                nodeSelector:
-                  description: "Nodes by their labels; default: all."
-                  type: object
-                  properties:
-                    matchLabels: {type: object, additionalProperties: {type: string}}
-                    matchExpressions:
-                      type: array
-                      maxItems: 64
-                      items:
-                        type: object
-                        required: [key, operator]
-                        x-kubernetes-validations:
-                          - rule: "(self.operator in ['In', 'NotIn']) == (has(self.values) && size(self.values) > 0)"
-                            message: "In and NotIn need values, Exists and DoesNotExist have none"
-                        properties:
-                          key: {type: string}
-                          operator: {type: string, enum: [In, NotIn, Exists, DoesNotExist]}
-                          values: {type: array, items: {type: string}}
-                as: {type: integer, format: int64, minimum: 1, maximum: 4294967295, description: AS number of the nodes.}
-                routers:
-                  description: "Default: the default gateway of the node."
-                  type: array
-                  maxItems: 64
-                  items:
+  - additionalPrinterColumns:
+    - jsonPath: .spec.localASN
+      name: Local ASN
+      type: integer
+    - jsonPath: .spec.nodeSelector
+      name: Nodes
+      type: string
+    - jsonPath: .metadata.creationTimestamp
+      name: Age
+      type: date
+    name: v1alpha1
+    schema:
+      openAPIV3Schema:
+        description: |-
+          BGPConfiguration says how nodes announce the blocks of networks with viaRouters to routers. If several select a node,
+          the first one by name applies. A change of localASN, holdTime or gracefulRestart, and the removal of bfd, end the
+          sessions: routers drop the routes of all these nodes for some seconds.
+        properties:
+          apiVersion:
+            description: |-
+              APIVersion defines the versioned schema of this representation of an object.
+              Servers should convert recognized schemas to the latest internal value, and
+              may reject unrecognized values.
+              More info: https://git.k8s.io/community/contributors/devel/sig-architecture/api-conventions.md#resources
+            type: string
+          kind:
+            description: |-
+              Kind is a string value representing the REST resource this object represents.
+              Servers may infer this from the endpoint the client submits requests to.
+              Cannot be updated.
+              In CamelCase.
+              More info: https://git.k8s.io/community/contributors/devel/sig-architecture/api-conventions.md#types-kinds
+            type: string
+          metadata:
+            type: object
+          spec:
+            description: BGPConfigurationSpec has the settings of the nodes that it
+              selects.
+            properties:
+              announce:
+                description: Announce has prefixes besides the blocks, such as anycast
+                  addresses.
+                items:
+                  description: CIDR is an IPv4 or IPv6 prefix without host bits, such
+                    as 192.0.2.0/24.
+                  maxLength: 49
+                  type: string
+                  x-kubernetes-validations:
+                  - message: must be a prefix without host bits, such as 192.0.2.0/24
+                    rule: isCIDR(self) && cidr(self) == cidr(self).masked()
+                maxItems: 1024
+                type: array
+                x-kubernetes-list-type: atomic
+              bfd:
+                description: BFD is the interval of BFD packets (RFC 5880), such as
+                  300ms. Without it, there is no BFD.
+                maxLength: 32
+                pattern: ^([0-9]{1,6}(h|m|s|ms)){1,4}$
+                type: string
+                x-kubernetes-validations:
+                - message: must be from 100ms to 1m
+                  rule: duration(self) >= duration('100ms') && duration(self) <= duration('1m')
+              communities:
+                description: Communities of all routes (RFC 1997), such as "65001:100".
+                items:
+                  maxLength: 11
+                  pattern: ^[0-9]{1,5}:[0-9]{1,5}$
+                  type: string
+                  x-kubernetes-validations:
+                  - message: must be two numbers up to 65535
+                    rule: '!self.matches(''^[0-9]+:[0-9]+$'') || self.split('':'',
+                      2).all(n, int(n) <= 65535)'
+                maxItems: 64
+                type: array
+                x-kubernetes-list-type: atomic
+              gracefulRestart:
+                default: 2m
+                description: GracefulRestart is how long routers keep the routes while
+                  the agent is away (RFC 4724). 0s disables it.
+                maxLength: 32
+                pattern: ^([0-9]{1,6}(h|m|s|ms)){1,4}$
+                type: string
+                x-kubernetes-validations:
+                - message: must be whole seconds up to 4095s
+                  rule: '!self.contains(''ms'') && duration(self) <= duration(''4095s'')'
+              holdTime:
+                default: 9s
+                description: HoldTime is how long a session lasts without a message
+                  (RFC 4271).
+                maxLength: 32
+                pattern: ^([0-9]{1,6}(h|m|s|ms)){1,4}$
+                type: string
+                x-kubernetes-validations:
+                - message: must be whole seconds from 3s to 65535s
+                  rule: '!self.contains(''ms'') && duration(self) >= duration(''3s'')
+                    && duration(self) <= duration(''65535s'')'
+              localASN:
+                description: LocalASN is the AS number of the nodes.
+                format: int64
+                maximum: 4294967295
+                minimum: 1
+                type: integer
+              nodeSelector:
+                description: NodeSelector selects nodes by their labels. The default
+                  is all nodes.
+                properties:
+                  matchExpressions:
+                    description: matchExpressions is a list of label selector requirements.
+                      The requirements are ANDed.
+                    items:
+                      description: |-
+                        A label selector requirement is a selector that contains values, a key, and an operator that
+                        relates the key and values.
+                      properties:
+                        key:
+                          description: key is the label key that the selector applies
+                            to.
+                          type: string
+                        operator:
+                          description: |-
+                            operator represents a key's relationship to a set of values.
+                            Valid operators are In, NotIn, Exists and DoesNotExist.
+                          type: string
+                        values:
+                          description: |-
+                            values is an array of string values. If the operator is In or NotIn,
+                            the values array must be non-empty. If the operator is Exists or DoesNotExist,
+                            the values array must be empty. This array is replaced during a strategic
+                            merge patch.
+                          items:
+                            type: string
+                          type: array
+                          x-kubernetes-list-type: atomic
+                      required:
+                      - key
+                      - operator
+                      type: object
+                    type: array
+                    x-kubernetes-list-type: atomic
+                  matchLabels:
+                    additionalProperties:
+                      type: string
+                    description: |-
+                      matchLabels is a map of {key,value} pairs. A single {key,value} in the matchLabels
+                      map is equivalent to an element of matchExpressions, whose key field is "key", the
+                      operator is "In", and the values array contains only "value". The requirements are ANDed.
                     type: object
-                    x-kubernetes-validations:
-                      - rule: "(has(self.address) ? 1 : 0) + (has(self.interface) ? 1 : 0) + (has(self.gateway) && self.gateway ? 1 : 0) == 1"
-                        message: "needs exactly one of address, interface and gateway: true"
-                    properties:
-                      address:
-                        description: IP address that is not link-local.
-                        type: string
-                        maxLength: 45
-                        anyOf: [{format: ipv4}, {format: ipv6}]
-                        x-kubernetes-validations:
-                          - {rule: "!self.matches('^[fF][eE][89abAB]')", message: "is link-local; set interface instead"}
-                      interface: {type: string, description: Interface with one router on it (BGP unnumbered).}
-                      gateway: {type: boolean, description: The default gateway.}
-                      as: {type: integer, format: int64, minimum: 1, maximum: 4294967295, description: "AS number of the router; default: any."}
-                      passwordFile: {type: string, description: Key of the Secret underlayd in the namespace of the agents.}
-                      ttlSecurity: {type: boolean, description: Drops packets that another router has forwarded (RFC 5082).}
-                communities:
-                  description: Communities of all routes, such as "65001:100".
-                  type: array
-                  items: {type: string, pattern: "^[0-9]{1,5}:[0-9]{1,5}$"}
-                holdTime:
-                  description: "A duration; default: 9s."
-                  type: string
-                  pattern: "^([0-9]{1,5}(h|m|s)){1,3}$"
-                  maxLength: 18
+                type: object
+                x-kubernetes-map-type: atomic
+                x-kubernetes-validations:
+                - message: In and NotIn need values, and Exists and DoesNotExist have
+                    none
+                  rule: '!has(self.matchExpressions) || self.matchExpressions.all(e,
+                    (e.operator in [''In'', ''NotIn'']) == (has(e.values) && size(e.values)
+                    > 0))'
+              peers:
+                description: Peers are the routers. The default is the default gateway
+                  of the node.
+                items:
+                  description: BGPPeer is a router. Exactly one of address, interface
+                    and gateway says which.
+                  properties:
+                    address:
+                      description: Address of the router.
+                      maxLength: 45
+                      type: string
+                      x-kubernetes-validations:
+                      - message: must be an IP address such as 192.0.2.1
+                        rule: isIP(self)
+                    gateway:
+                      description: Gateway means the default gateways of the node.
+                      type: boolean
+                    interface:
+                      description: Interface with one router on it, which is known
+                        by its link-local address (BGP unnumbered).
+                      maxLength: 127
+                      pattern: ^[^/:\s\x00]+$
+                      type: string
+                    passwordFile:
+                      description: PasswordFile is a key of the Secret underlayd in
+                        the namespace of the agents.
+                      type: string
+                    peerASN:
+                      description: PeerASN is the AS number of the router. Without
+                        it, any is accepted.
+                      format: int64
+                      maximum: 4294967295
+                      minimum: 1
+                      type: integer
+                    ttlSecurity:
+                      description: TTLSecurity drops packets that another router has
+                        forwarded (RFC 5082).
+                      type: boolean
+                  type: object
                   x-kubernetes-validations:
-                    - {rule: "duration(self) >= duration('3s') && duration(self) <= duration('65535s')", message: is not between 3s and 65535s}
-                gracefulRestart:
-                  description: "How long routers keep the routes while the agent is away; default: 2m. 0s disables it."
-                  type: string
-                  pattern: "^([0-9]{1,5}(h|m|s)){1,3}$"
-                  maxLength: 18
-                  x-kubernetes-validations: [{rule: "duration(self) <= duration('4095s')", message: is longer than 4095s}]
-                bfd:
-                  description: "Interval of BFD packets, such as 300ms; default: no BFD."
-                  type: string
-                  pattern: "^([0-9]{1,5}(m|s|ms)){1,3}$"
-                  maxLength: 21
+                  - message: 'needs exactly one of address, interface and gateway:
+                      true'
+                    rule: '[has(self.address), has(self.interface), self.?gateway.orValue(false)].exists_one(set,
+                      set)'
+                  - fieldPath: .address
+                    message: is link-local; set interface instead
+                    rule: '!has(self.address) || !self.address.matches(''^[fF][eE][89abAB][0-9a-fA-F]:'')'
+                maxItems: 64
+                type: array
+                x-kubernetes-list-type: atomic
+            required:
+            - localASN
+            type: object
+            x-kubernetes-validations:
+            - fieldPath: .bfd
+              message: cannot be used with ttlSecurity; remove one of them
+              rule: '!has(self.bfd) || !has(self.peers) || self.peers.all(p, !p.?ttlSecurity.orValue(false))'
+        required:
+        - spec
+        type: object
+    served: true
+    storage: true
+    subresources: {}
+---
+# Source: underlay/templates/crds.yaml
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  annotations:
+    argocd.argoproj.io/sync-options: Prune=false
+    controller-gen.kubebuilder.io/version: v0.22.0
+    helm.sh/resource-policy: keep
+  name: ipblocks.underlay-cni.github.io
+spec:
+  group: underlay-cni.github.io
+  names:
+    categories:
+    - underlay
+    kind: IPBlock
+    listKind: IPBlockList
+    plural: ipblocks
+    shortNames:
+    - ipb
+    singular: ipblock
+  scope: Cluster
+  versions:
+  - additionalPrinterColumns:
+    - jsonPath: .spec.pool
+      name: Pool
+      type: string
+    - jsonPath: .spec.cidr
+      name: CIDR
+      type: string
+    - jsonPath: .spec.node
+      name: Node
+      type: string
+    - jsonPath: .spec.inUse
+      name: In use
+      type: boolean
+    - jsonPath: .spec.owner
+      name: Owner
+      type: string
+    - jsonPath: .spec.mac
+      name: MAC
+      priority: 1
+      type: string
+    - jsonPath: .metadata.creationTimestamp
+      name: Age
+      type: date
+    name: v1alpha1
+    schema:
+      openAPIV3Schema:
+        description: |-
+          IPBlock is a part of an IPPool that one node holds: by default one address of a Flat pool. Its name consists of the name
+          of the pool and the address, so that two nodes cannot create the same block. Agents write these objects. After a change
+          by hand, two containers may get the same address.
+        properties:
+          apiVersion:
+            description: |-
+              APIVersion defines the versioned schema of this representation of an object.
+              Servers should convert recognized schemas to the latest internal value, and
+              may reject unrecognized values.
+              More info: https://git.k8s.io/community/contributors/devel/sig-architecture/api-conventions.md#resources
+            type: string
+          kind:
+            description: |-
+              Kind is a string value representing the REST resource this object represents.
+              Servers may infer this from the endpoint the client submits requests to.
+              Cannot be updated.
+              In CamelCase.
+              More info: https://git.k8s.io/community/contributors/devel/sig-architecture/api-conventions.md#types-kinds
+            type: string
+          metadata:
+            type: object
+          spec:
+            description: IPBlockSpec says who has a block.
+            properties:
+              cidr:
+                description: CIDR has the addresses of the block.
+                maxLength: 49
+                type: string
+                x-kubernetes-validations:
+                - message: must be a prefix without host bits, such as 192.0.2.0/24
+                  rule: isCIDR(self) && cidr(self) == cidr(self).masked()
+              inUse:
+                description: InUse is true if a container uses an address of the block,
+                  or one is quarantined.
+                type: boolean
+              ledger:
+                description: |-
+                  Ledger is the ID of the node's ledger that claimed the block. After a boot, the node's new ledger adopts the block
+                  before it allocates from it.
+                type: string
+              mac:
+                description: MAC of the interface that uses the address. Only a block
+                  of one address has one.
+                pattern: ^[0-9a-fA-F]{2}(:[0-9a-fA-F]{2}){5}$
+                type: string
+              node:
+                description: Node that holds the block. A block without one is reserved
+                  for its owner.
+                type: string
+              owner:
+                description: |-
+                  Owner is the pod (namespace/name) or container that uses the address, had it last, or for which it is reserved. Only
+                  a block of one address has one.
+                type: string
+              pool:
+                description: Pool is the name of the IPPool.
+                maxLength: 63
+                pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                type: string
+              poolUID:
+                description: PoolUID tells the pool from an earlier one of that name.
+                minLength: 1
+                type: string
+              releaseRequestedAt:
+                description: |-
+                  ReleaseRequestedAt is when the node was asked to release the block, because it was removed, or does not use the
+                  address. A node that uses the block clears the field.
+                format: date-time
+                type: string
+              reservedAt:
+                description: ReservedAt is when the block was reserved for its owner.
+                format: date-time
+                type: string
+            required:
+            - cidr
+            - pool
+            - poolUID
+            type: object
+            x-kubernetes-validations:
+            - fieldPath: .node
+              message: a block has a node, or is reserved for an owner
+              reason: FieldValueRequired
+              rule: has(self.node) || has(self.owner)
+        required:
+        - spec
+        type: object
+    selectableFields:
+    - jsonPath: .spec.poolUID
+    - jsonPath: .spec.node
+    - jsonPath: .spec.owner
+    served: true
+    storage: true
+    subresources: {}
+---
+# Source: underlay/templates/crds.yaml
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  annotations:
+    argocd.argoproj.io/sync-options: Prune=false
+    controller-gen.kubebuilder.io/version: v0.22.0
+    helm.sh/resource-policy: keep
+  name: ippools.underlay-cni.github.io
+spec:
+  group: underlay-cni.github.io
+  names:
+    categories:
+    - underlay
+    kind: IPPool
+    listKind: IPPoolList
+    plural: ippools
+    shortNames:
+    - ipp
+    singular: ippool
+  scope: Cluster
+  versions:
+  - additionalPrinterColumns:
+    - jsonPath: .spec.mode
+      name: Mode
+      type: string
+    - jsonPath: .spec.ipv4.ranges[0].subnet
+      name: IPv4
+      type: string
+    - jsonPath: .spec.ipv6.ranges[0].subnet
+      name: IPv6
+      type: string
+    - jsonPath: .status.usable
+      name: Usable
+      type: integer
+    - jsonPath: .status.free
+      name: Free
+      type: integer
+    - jsonPath: .status.nodes
+      name: Nodes
+      type: integer
+    - jsonPath: .status.conditions[?(@.type=="Ready")].status
+      name: Ready
+      type: string
+    - jsonPath: .status.conditions[?(@.type=="Ready")].reason
+      name: Reason
+      type: string
+    - jsonPath: .spec.tenant
+      name: Tenant
+      priority: 1
+      type: string
+    - jsonPath: .metadata.creationTimestamp
+      name: Age
+      type: date
+    name: v1alpha1
+    schema:
+      openAPIV3Schema:
+        description: |-
+          IPPool is a set of addresses that the nodes of a cluster share. A container gets one address of each family that the
+          pool has.
+        properties:
+          apiVersion:
+            description: |-
+              APIVersion defines the versioned schema of this representation of an object.
+              Servers should convert recognized schemas to the latest internal value, and
+              may reject unrecognized values.
+              More info: https://git.k8s.io/community/contributors/devel/sig-architecture/api-conventions.md#resources
+            type: string
+          kind:
+            description: |-
+              Kind is a string value representing the REST resource this object represents.
+              Servers may infer this from the endpoint the client submits requests to.
+              Cannot be updated.
+              In CamelCase.
+              More info: https://git.k8s.io/community/contributors/devel/sig-architecture/api-conventions.md#types-kinds
+            type: string
+          metadata:
+            type: object
+          spec:
+            description: IPPoolSpec says which addresses a pool has, and how they
+              are allocated.
+            properties:
+              blockSize:
+                description: BlockSize is how many addresses a node claims at once.
+                  It cannot be changed.
+                properties:
+                  ipv4:
+                    description: IPv4 is 32 by default in a Flat pool, and 26 in a
+                      Routed one.
+                    format: int32
+                    maximum: 32
+                    minimum: 20
+                    type: integer
+                  ipv6:
+                    description: IPv6 is 128 by default in a Flat pool, and 122 in
+                      a Routed one.
+                    format: int32
+                    maximum: 128
+                    minimum: 116
+                    type: integer
+                type: object
+              cooldown:
+                default: 30s
+                description: Cooldown is how long a released address is not used again,
+                  if others are free.
+                maxLength: 32
+                pattern: ^([0-9]{1,6}(h|m|s|ms)){1,4}$
+                type: string
+              ipv4:
+                description: IPv4 has the IPv4 addresses of the pool.
+                properties:
+                  ranges:
+                    description: Ranges from which a container gets one address. They
+                      must not overlap.
+                    items:
+                      description: Range is a part of a subnet.
+                      properties:
+                        end:
+                          description: End is the last address to allocate. The default
+                            is the last of the subnet.
+                          maxLength: 45
+                          type: string
+                          x-kubernetes-validations:
+                          - message: must be an IP address such as 192.0.2.1
+                            rule: isIP(self)
+                        exclude:
+                          description: |-
+                            Exclude lists what is neither allocated nor can be requested: addresses, prefixes, and intervals such as
+                            192.0.2.180-192.0.2.189.
+                          items:
+                            maxLength: 91
+                            pattern: ^[0-9a-fA-F]*[.:][0-9a-fA-F.:]+(/[0-9]{1,3}|-[0-9a-fA-F.:]+)?$
+                            type: string
+                          maxItems: 4096
+                          type: array
+                          x-kubernetes-list-type: atomic
+                        gateway:
+                          description: |-
+                            Gateway is the next hop of routes without gw, and is not allocated. It may be outside of the subnet, if it is on the
+                            link. Without it, the range has no gateway.
+                          maxLength: 45
+                          type: string
+                          x-kubernetes-validations:
+                          - message: must be an IP address such as 192.0.2.1
+                            rule: isIP(self)
+                        start:
+                          description: Start is the first address to allocate. The
+                            default is the first of the subnet.
+                          maxLength: 45
+                          type: string
+                          x-kubernetes-validations:
+                          - message: must be an IP address such as 192.0.2.1
+                            rule: isIP(self)
+                        subnet:
+                          description: Subnet that the containers are in.
+                          maxLength: 49
+                          type: string
+                          x-kubernetes-validations:
+                          - message: must be a prefix without host bits, such as 192.0.2.0/24
+                            rule: isCIDR(self) && cidr(self) == cidr(self).masked()
+                      required:
+                      - subnet
+                      type: object
+                      x-kubernetes-validations:
+                      - fieldPath: .start
+                        message: must be in the subnet
+                        rule: '!has(self.start) || !isIP(self.start) || !isCIDR(self.subnet)
+                          || cidr(self.subnet).containsIP(self.start)'
+                      - fieldPath: .end
+                        message: must be in the subnet
+                        rule: '!has(self.end) || !isIP(self.end) || !isCIDR(self.subnet)
+                          || cidr(self.subnet).containsIP(self.end)'
+                      - fieldPath: .gateway
+                        message: must be a unicast address of the family of the subnet
+                        rule: '!has(self.gateway) || !isIP(self.gateway) || self.gateway.contains('':'')
+                          == self.subnet.contains('':'') && (ip(self.gateway).isGlobalUnicast()
+                          || ip(self.gateway).isLinkLocalUnicast())'
+                      - fieldPath: .subnet
+                        message: must be a unicast subnet
+                        rule: '!isCIDR(self.subnet) || cidr(self.subnet).prefixLength()
+                          >= 4 && !cidr(self.subnet).ip().isLoopback() && !self.subnet.matches(''^(22[4-9][.]|23[0-9][.]|[fF]{2}[0-9a-fA-F]{2}:)'')'
+                    maxItems: 512
+                    minItems: 1
+                    type: array
+                    x-kubernetes-list-type: atomic
+                required:
+                - ranges
+                type: object
+                x-kubernetes-validations:
+                - fieldPath: .ranges
+                  message: has an IPv6 subnet; move it to ipv6
+                  rule: self.ranges.all(r, !r.subnet.contains(':'))
+              ipv6:
+                description: IPv6 has the IPv6 addresses of the pool.
+                properties:
+                  ranges:
+                    description: Ranges from which a container gets one address. They
+                      must not overlap.
+                    items:
+                      description: Range is a part of a subnet.
+                      properties:
+                        end:
+                          description: End is the last address to allocate. The default
+                            is the last of the subnet.
+                          maxLength: 45
+                          type: string
+                          x-kubernetes-validations:
+                          - message: must be an IP address such as 192.0.2.1
+                            rule: isIP(self)
+                        exclude:
+                          description: |-
+                            Exclude lists what is neither allocated nor can be requested: addresses, prefixes, and intervals such as
+                            192.0.2.180-192.0.2.189.
+                          items:
+                            maxLength: 91
+                            pattern: ^[0-9a-fA-F]*[.:][0-9a-fA-F.:]+(/[0-9]{1,3}|-[0-9a-fA-F.:]+)?$
+                            type: string
+                          maxItems: 4096
+                          type: array
+                          x-kubernetes-list-type: atomic
+                        gateway:
+                          description: |-
+                            Gateway is the next hop of routes without gw, and is not allocated. It may be outside of the subnet, if it is on the
+                            link. Without it, the range has no gateway.
+                          maxLength: 45
+                          type: string
+                          x-kubernetes-validations:
+                          - message: must be an IP address such as 192.0.2.1
+                            rule: isIP(self)
+                        start:
+                          description: Start is the first address to allocate. The
+                            default is the first of the subnet.
+                          maxLength: 45
+                          type: string
+                          x-kubernetes-validations:
+                          - message: must be an IP address such as 192.0.2.1
+                            rule: isIP(self)
+                        subnet:
+                          description: Subnet that the containers are in.
+                          maxLength: 49
+                          type: string
+                          x-kubernetes-validations:
+                          - message: must be a prefix without host bits, such as 192.0.2.0/24
+                            rule: isCIDR(self) && cidr(self) == cidr(self).masked()
+                      required:
+                      - subnet
+                      type: object
+                      x-kubernetes-validations:
+                      - fieldPath: .start
+                        message: must be in the subnet
+                        rule: '!has(self.start) || !isIP(self.start) || !isCIDR(self.subnet)
+                          || cidr(self.subnet).containsIP(self.start)'
+                      - fieldPath: .end
+                        message: must be in the subnet
+                        rule: '!has(self.end) || !isIP(self.end) || !isCIDR(self.subnet)
+                          || cidr(self.subnet).containsIP(self.end)'
+                      - fieldPath: .gateway
+                        message: must be a unicast address of the family of the subnet
+                        rule: '!has(self.gateway) || !isIP(self.gateway) || self.gateway.contains('':'')
+                          == self.subnet.contains('':'') && (ip(self.gateway).isGlobalUnicast()
+                          || ip(self.gateway).isLinkLocalUnicast())'
+                      - fieldPath: .subnet
+                        message: must be a unicast subnet
+                        rule: '!isCIDR(self.subnet) || cidr(self.subnet).prefixLength()
+                          >= 4 && !cidr(self.subnet).ip().isLoopback() && !self.subnet.matches(''^(22[4-9][.]|23[0-9][.]|[fF]{2}[0-9a-fA-F]{2}:)'')'
+                    maxItems: 512
+                    minItems: 1
+                    type: array
+                    x-kubernetes-list-type: atomic
+                required:
+                - ranges
+                type: object
+                x-kubernetes-validations:
+                - fieldPath: .ranges
+                  message: has an IPv4 subnet; move it to ipv4
+                  rule: self.ranges.all(r, r.subnet.contains(':'))
+              mode:
+                default: Flat
+                description: Mode says on which nodes an address can be. It cannot
+                  be changed.
+                enum:
+                - Flat
+                - Routed
+                type: string
+                x-kubernetes-validations:
+                - message: cannot be changed; create another pool
+                  rule: self == oldSelf
+              namespaceSelector:
+                description: |-
+                  NamespaceSelector selects the namespaces whose pods may choose this pool by the annotation
+                  underlay-cni.github.io/pool. Without it, none may; {} selects all. The pods of a Network with this pool need no such
+                  right.
+                properties:
+                  matchExpressions:
+                    description: matchExpressions is a list of label selector requirements.
+                      The requirements are ANDed.
+                    items:
+                      description: |-
+                        A label selector requirement is a selector that contains values, a key, and an operator that
+                        relates the key and values.
+                      properties:
+                        key:
+                          description: key is the label key that the selector applies
+                            to.
+                          type: string
+                        operator:
+                          description: |-
+                            operator represents a key's relationship to a set of values.
+                            Valid operators are In, NotIn, Exists and DoesNotExist.
+                          type: string
+                        values:
+                          description: |-
+                            values is an array of string values. If the operator is In or NotIn,
+                            the values array must be non-empty. If the operator is Exists or DoesNotExist,
+                            the values array must be empty. This array is replaced during a strategic
+                            merge patch.
+                          items:
+                            type: string
+                          type: array
+                          x-kubernetes-list-type: atomic
+                      required:
+                      - key
+                      - operator
+                      type: object
+                    type: array
+                    x-kubernetes-list-type: atomic
+                  matchLabels:
+                    additionalProperties:
+                      type: string
+                    description: |-
+                      matchLabels is a map of {key,value} pairs. A single {key,value} in the matchLabels
+                      map is equivalent to an element of matchExpressions, whose key field is "key", the
+                      operator is "In", and the values array contains only "value". The requirements are ANDed.
+                    type: object
+                type: object
+                x-kubernetes-map-type: atomic
+              quarantine:
+                default: 10m
+                description: Quarantine is how long an address is not allocated after
+                  another machine has used it.
+                maxLength: 32
+                pattern: ^([0-9]{1,6}(h|m|s|ms)){1,4}$
+                type: string
+              quota:
+                description: Quota limits how many addresses of the pool are taken.
+                properties:
+                  total:
+                    description: |-
+                      Total is how many addresses of both families the nodes may hold. Whole blocks count: with 256, a Routed IPv4 pool
+                      with the default blockSize has blocks for four nodes.
+                    format: int64
+                    minimum: 1
+                    type: integer
+                type: object
+              routes:
+                description: Routes of the containers.
+                items:
+                  description: Route is a route of a container, with the fields of
+                    the CNI specification.
+                  properties:
+                    advmss:
+                      description: AdvMSS is the maximum segment size that TCP announces,
+                        in bytes.
+                      format: int32
+                      maximum: 65535
+                      minimum: 1
+                      type: integer
+                    dst:
+                      description: Dst is the destination.
+                      maxLength: 49
+                      type: string
+                      x-kubernetes-validations:
+                      - message: must be a prefix without host bits, such as 192.0.2.0/24
+                        rule: isCIDR(self) && cidr(self) == cidr(self).masked()
+                    gw:
+                      description: GW is the next hop. The default is the gateway
+                        of the container's range.
+                      maxLength: 45
+                      type: string
+                      x-kubernetes-validations:
+                      - message: must be an IP address such as 192.0.2.1
+                        rule: isIP(self)
+                    mtu:
+                      description: MTU of the path, in bytes.
+                      format: int32
+                      maximum: 65535
+                      minimum: 68
+                      type: integer
+                    priority:
+                      description: 'Priority is the metric: a route with a lower one
+                        is preferred.'
+                      format: int64
+                      maximum: 4294967295
+                      minimum: 0
+                      type: integer
+                    scope:
+                      description: 'Scope of the destination: 0 is global, 253 is
+                        link, and 254 is host.'
+                      format: int32
+                      maximum: 255
+                      minimum: 0
+                      type: integer
+                    table:
+                      description: Table is the routing table. The default is the
+                        main one.
+                      format: int64
+                      maximum: 4294967295
+                      minimum: 0
+                      type: integer
+                  required:
+                  - dst
+                  type: object
                   x-kubernetes-validations:
-                    - {rule: "duration(self) >= duration('100ms') && duration(self) <= duration('1m')", message: is not between 100ms and 1m}
-                announce:
-                  description: Prefixes besides the blocks, such as anycast addresses.
-                  type: array
-                  items: {type: string, format: cidr}
+                  - fieldPath: .gw
+                    message: must be of the family of dst
+                    rule: '!has(self.gw) || self.gw.contains('':'') == self.dst.contains('':'')'
+                maxItems: 256
+                type: array
+                x-kubernetes-list-type: atomic
+              sticky:
+                description: Sticky reserves a released address for its owner, the
+                  pod, on whatever node that starts next.
+                enum:
+                - Preferred
+                - Required
+                type: string
+              stickyFor:
+                description: StickyFor is how long an address is reserved. With sticky,
+                  the default is 24h.
+                maxLength: 32
+                pattern: ^([0-9]{1,6}(h|m|s|ms)){1,4}$
+                type: string
+              tenant:
+                description: |-
+                  Tenant names the address space of a Flat pool: those of different tenants may overlap. Set it only for networks that
+                  are separate at layer 2, such as VLANs, not for each team. Routed pools must not overlap, whatever their tenants.
+                  It cannot be changed.
+                maxLength: 63
+                pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                type: string
+            type: object
+            x-kubernetes-validations:
+            - fieldPath: .ipv4
+              message: a pool needs ipv4, ipv6 or both
+              reason: FieldValueRequired
+              rule: has(self.ipv4) || has(self.ipv6)
+            - fieldPath: .tenant
+              message: cannot be changed; create another pool
+              rule: '(has(self.tenant) ? self.tenant : '''') == (has(oldSelf.tenant)
+                ? oldSelf.tenant : '''')'
+            - fieldPath: .blockSize
+              message: cannot be changed; create another pool
+              rule: self.?blockSize.?ipv4.orValue(0) == oldSelf.?blockSize.?ipv4.orValue(0)
+                && self.?blockSize.?ipv6.orValue(0) == oldSelf.?blockSize.?ipv6.orValue(0)
+            - fieldPath: .blockSize
+              message: 'a block of a Routed pool needs room for a gateway: at most
+                30 for ipv4, and 126 for ipv6'
+              rule: self.mode != 'Routed' || self.?blockSize.?ipv4.orValue(0) <= 30
+                && self.?blockSize.?ipv6.orValue(0) <= 126
+            - fieldPath: .ipv4.ranges
+              message: each block of a Routed pool has a gateway of its own; remove
+                gateway
+              rule: self.mode != 'Routed' || !has(self.ipv4) || self.ipv4.ranges.all(r,
+                !has(r.gateway))
+            - fieldPath: .ipv6.ranges
+              message: each block of a Routed pool has a gateway of its own; remove
+                gateway
+              rule: self.mode != 'Routed' || !has(self.ipv6) || self.ipv6.ranges.all(r,
+                !has(r.gateway))
+            - fieldPath: .sticky
+              message: an address can follow its owner only in a Flat pool without
+                blockSize
+              rule: '!has(self.sticky) || self.mode == ''Flat'' && self.?blockSize.?ipv4.orValue(32)
+                == 32 && self.?blockSize.?ipv6.orValue(128) == 128'
+            - fieldPath: .stickyFor
+              message: needs sticky
+              rule: '!has(self.stickyFor) || has(self.sticky)'
+          status:
+            description: IPPoolStatus is written by the controller.
+            properties:
+              conditions:
+                description: Conditions has the type Ready, which is True if containers
+                  get addresses of the pool.
+                items:
+                  description: Condition contains details for one aspect of the current
+                    state of this API Resource.
+                  properties:
+                    lastTransitionTime:
+                      description: |-
+                        lastTransitionTime is the last time the condition transitioned from one status to another.
+                        This should be when the underlying condition changed.  If that is not known, then using the time when the API field changed is acceptable.
+                      format: date-time
+                      type: string
+                    message:
+                      description: |-
+                        message is a human readable message indicating details about the transition.
+                        This may be an empty string.
+                      maxLength: 32768
+                      type: string
+                    observedGeneration:
+                      description: |-
+                        observedGeneration represents the .metadata.generation that the condition was set based upon.
+                        For instance, if .metadata.generation is currently 12, but the .status.conditions[x].observedGeneration is 9, the condition is out of date
+                        with respect to the current state of the instance.
+                      format: int64
+                      minimum: 0
+                      type: integer
+                    reason:
+                      description: |-
+                        reason contains a programmatic identifier indicating the reason for the condition's last transition.
+                        Producers of specific condition types may define expected values and meanings for this field,
+                        and whether the values are considered a guaranteed API.
+                        The value should be a CamelCase string.
+                        This field may not be empty.
+                      maxLength: 1024
+                      minLength: 1
+                      pattern: ^[A-Za-z]([A-Za-z0-9_,:]*[A-Za-z0-9_])?$
+                      type: string
+                    status:
+                      description: status of the condition, one of True, False, Unknown.
+                      enum:
+                      - "True"
+                      - "False"
+                      - Unknown
+                      type: string
+                    type:
+                      description: type of condition in CamelCase or in foo.example.com/CamelCase.
+                      maxLength: 316
+                      pattern: ^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*/)?(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])$
+                      type: string
+                  required:
+                  - lastTransitionTime
+                  - message
+                  - reason
+                  - status
+                  - type
+                  type: object
+                maxItems: 8
+                type: array
+                x-kubernetes-list-map-keys:
+                - type
+                x-kubernetes-list-type: map
+              free:
+                description: |-
+                  Free is how many of these are unused. Addresses in blocks of more than one address count as used, and so do reserved
+                  ones if sticky is Required.
+                format: int64
+                type: integer
+              nodes:
+                description: Nodes is the number of nodes that hold blocks.
+                format: int32
+                type: integer
+              usable:
+                description: Usable is the number of addresses within the quota, of
+                  the family that has the fewest free ones.
+                format: int64
+                type: integer
+            type: object
+        required:
+        - spec
+        type: object
+        x-kubernetes-validations:
+        - message: metadata.name must have at most 63 characters
+          rule: size(self.metadata.name) <= 63
+    served: true
+    storage: true
+    subresources:
+      status: {}
+---
+# Source: underlay/templates/crds.yaml
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  annotations:
+    argocd.argoproj.io/sync-options: Prune=false
+    controller-gen.kubebuilder.io/version: v0.22.0
+    helm.sh/resource-policy: keep
+  name: networks.underlay-cni.github.io
+spec:
+  group: underlay-cni.github.io
+  names:
+    categories:
+    - underlay
+    kind: Network
+    listKind: NetworkList
+    plural: networks
+    shortNames:
+    - unet
+    singular: network
+  scope: Cluster
+  versions:
+  - additionalPrinterColumns:
+    - jsonPath: .spec.type
+      name: Type
+      type: string
+    - jsonPath: .spec.ipam.pool
+      name: Pool
+      type: string
+    - jsonPath: .spec.*.parent
+      name: Parent
+      type: string
+    - jsonPath: .status.vni
+      name: VNI
+      type: integer
+    - jsonPath: .status.conditions[?(@.type=="Ready")].status
+      name: Ready
+      type: string
+    - jsonPath: .status.conditions[?(@.type=="Ready")].reason
+      name: Reason
+      type: string
+    - jsonPath: .spec.tenant
+      name: Tenant
+      priority: 1
+      type: string
+    - jsonPath: .metadata.creationTimestamp
+      name: Age
+      type: date
+    name: v1alpha1
+    schema:
+      openAPIV3Schema:
+        description: |-
+          Network says how containers are connected: to an interface of the nodes, to a VXLAN segment, or by routes between the
+          nodes.
+        properties:
+          apiVersion:
+            description: |-
+              APIVersion defines the versioned schema of this representation of an object.
+              Servers should convert recognized schemas to the latest internal value, and
+              may reject unrecognized values.
+              More info: https://git.k8s.io/community/contributors/devel/sig-architecture/api-conventions.md#resources
+            type: string
+          kind:
+            description: |-
+              Kind is a string value representing the REST resource this object represents.
+              Servers may infer this from the endpoint the client submits requests to.
+              Cannot be updated.
+              In CamelCase.
+              More info: https://git.k8s.io/community/contributors/devel/sig-architecture/api-conventions.md#types-kinds
+            type: string
+          metadata:
+            type: object
+          spec:
+            description: |-
+              NetworkSpec has the type of a network, the settings of that type in the member of its name, and the settings that all
+              types have.
+            properties:
+              conflictDetection:
+                description: |-
+                  ConflictDetection says how a new container looks for another machine with its address. The default is Fast on the
+                  link of a parent, and Disabled in a segment.
+                enum:
+                - Fast
+                - Thorough
+                - Disabled
+                type: string
+              dns:
+                description: DNS is passed to the container runtime. Kubernetes does
+                  not use it.
+                properties:
+                  domain:
+                    description: Domain is the local domain.
+                    type: string
+                  nameservers:
+                    description: Nameservers in the order in which they are asked.
+                    items:
+                      description: IP is an IPv4 or IPv6 address, such as 192.0.2.1.
+                      maxLength: 45
+                      type: string
+                      x-kubernetes-validations:
+                      - message: must be an IP address such as 192.0.2.1
+                        rule: isIP(self)
+                    maxItems: 16
+                    type: array
+                    x-kubernetes-list-type: atomic
+                  options:
+                    description: Options of the resolver.
+                    items:
+                      type: string
+                    type: array
+                    x-kubernetes-list-type: atomic
+                  search:
+                    description: Search lists the domains in which short names are
+                      looked up.
+                    items:
+                      type: string
+                    type: array
+                    x-kubernetes-list-type: atomic
+                type: object
+              guard:
+                description: |-
+                  Guard lets containers send only with their own addresses, and enforces network policies: NetworkPolicy on the
+                  primary network of pods, else MultiNetworkPolicy. {} switches it on.
+                properties:
+                  allowedAddresses:
+                    description: |-
+                      AllowedAddresses are addresses and prefixes that containers may use besides their own, such as the virtual address of
+                      keepalived.
+                    items:
+                      maxLength: 49
+                      type: string
+                      x-kubernetes-validations:
+                      - message: must be an address such as 192.0.2.250, or a prefix
+                          without host bits such as 10.8.0.0/16
+                        rule: isIP(self) || isCIDR(self) && cidr(self) == cidr(self).masked()
+                    maxItems: 256
+                    type: array
+                    x-kubernetes-list-type: atomic
+                  allowedEtherTypes:
+                    description: |-
+                      AllowedEtherTypes are protocols that containers may use besides ARP, IPv4 and IPv6, such as "0x88cc" for LLDP. Network
+                      policies do not apply to them.
+                    items:
+                      maxLength: 6
+                      pattern: ^0x[0-9a-fA-F]{4}$
+                      type: string
+                      x-kubernetes-validations:
+                      - message: must be an EtherType from 0x0600 on, and none of
+                          IP, ARP and VLAN tags, which guard has to check
+                        rule: self.lowerAscii() >= '0x0600' && !(self.lowerAscii()
+                          in ['0x0800', '0x0806', '0x86dd', '0x8100', '0x88a8', '0x9100',
+                          '0x9200', '0x9300'])
+                    maxItems: 8
+                    minItems: 1
+                    type: array
+                    x-kubernetes-list-type: atomic
+                  allowedMACs:
+                    description: |-
+                      AllowedMACs are unicast MAC addresses that containers may use besides their own, and prefixes such as
+                      52:54:00:00:00:00/24.
+                    items:
+                      pattern: ^[0-9a-fA-F][02468aceACE](:[0-9a-fA-F]{2}){5}(/([1-3]?[0-9]|4[0-8]))?$
+                      type: string
+                    maxItems: 256
+                    minItems: 1
+                    type: array
+                    x-kubernetes-list-type: atomic
+                type: object
+              hostgw:
+                description: HostGW has the settings of that type.
+                properties:
+                  bridge:
+                    description: Bridge is the name of a bridge for the containers
+                      of a node. Without it, the node routes to each container.
+                    maxLength: 15
+                    pattern: ^[a-zA-Z0-9][-._a-zA-Z0-9]*$
+                    type: string
+                  ipMasq:
+                    description: IPMasq gives packets that leave the network an address
+                      of the node as their source. The default is true.
+                    type: boolean
+                  viaRouters:
+                    description: |-
+                      ViaRouters lets nodes on other links be reached through the routers of the site. These need routes to the blocks of
+                      the nodes, by BGP or static ones.
+                    type: boolean
+                type: object
+              ipam:
+                description: IPAM says where addresses come from. Without it, the
+                  interfaces of containers have none.
+                properties:
+                  pool:
+                    description: 'Pool is the name of an IPPool: a Routed one for
+                      the types HostGW and VXLAN, else a Flat one.'
+                    maxLength: 63
+                    pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                    type: string
+                required:
+                - pool
+                type: object
+              ipvlan:
+                description: IPVlan has the settings of that type, which needs them.
+                properties:
+                  acceptRA:
+                    description: AcceptRA lets containers take addresses and routes
+                      from router advertisements; with guard, only routes.
+                    type: boolean
+                  flag:
+                    default: Bridge
+                    description: |-
+                      Flag says how the containers of a node reach each other: inside the node (Bridge), never (Private), or through the
+                      network (VEPA).
+                    enum:
+                    - Bridge
+                    - Private
+                    - VEPA
+                    type: string
+                  hostAccess:
+                    description: HostAccess lets a node and its containers reach each
+                      other.
+                    type: boolean
+                  mode:
+                    default: L2
+                    description: Mode is that of ip-link(8). L3 and L3S also take
+                      a Routed pool.
+                    enum:
+                    - L2
+                    - L3
+                    - L3S
+                    type: string
+                  parent:
+                    description: Parent is the interface of the nodes that containers
+                      are attached to.
+                    maxLength: 127
+                    pattern: ^[^/:\s\x00]+$
+                    type: string
+                  services:
+                    description: |-
+                      Services are the ranges of Kubernetes Services, which pods then reach by their node. They imply hostAccess, and are
+                      not needed if another interface of the pods has the default route.
+                    items:
+                      description: CIDR is an IPv4 or IPv6 prefix without host bits,
+                        such as 192.0.2.0/24.
+                      maxLength: 49
+                      type: string
+                      x-kubernetes-validations:
+                      - message: must be a prefix without host bits, such as 192.0.2.0/24
+                        rule: isCIDR(self) && cidr(self) == cidr(self).masked()
+                    maxItems: 256
+                    minItems: 1
+                    type: array
+                    x-kubernetes-list-type: atomic
+                  vlan:
+                    description: VLAN on the parent. If the node has no such sub-interface,
+                      one is created.
+                    format: int32
+                    maximum: 4094
+                    minimum: 1
+                    type: integer
+                required:
+                - parent
+                type: object
+                x-kubernetes-validations:
+                - fieldPath: .acceptRA
+                  message: needs mode L2
+                  rule: '!self.?acceptRA.orValue(false) || self.mode == ''L2'''
+              macPrefix:
+                description: MACPrefix has the first one to three octets of the containers'
+                  MAC addresses, such as 02:42. The default is 02.
+                pattern: ^[0-9a-fA-F][02468aceACE](:[0-9a-fA-F]{2}){0,2}$
+                type: string
+              macvlan:
+                description: Macvlan has the settings of that type, which needs them.
+                properties:
+                  acceptRA:
+                    description: AcceptRA lets containers take addresses and routes
+                      from router advertisements; with guard, only routes.
+                    type: boolean
+                  bcQueueLen:
+                    description: BCQueueLen is the length of the parent's queue for
+                      broadcasts, in packets. The default is the kernel's, 1000.
+                    format: int32
+                    minimum: 1
+                    type: integer
+                  hostAccess:
+                    description: HostAccess lets a node and its containers reach each
+                      other.
+                    type: boolean
+                  mode:
+                    default: Bridge
+                    description: Mode is that of ip-link(8).
+                    enum:
+                    - Bridge
+                    - Private
+                    - VEPA
+                    - Passthru
+                    - Source
+                    type: string
+                  noPromisc:
+                    description: NoPromisc keeps the parent out of promiscuous mode,
+                      in mode Passthru.
+                    type: boolean
+                  parent:
+                    description: Parent is the interface of the nodes that containers
+                      are attached to.
+                    maxLength: 127
+                    pattern: ^[^/:\s\x00]+$
+                    type: string
+                  services:
+                    description: |-
+                      Services are the ranges of Kubernetes Services, which pods then reach by their node. They imply hostAccess, and are
+                      not needed if another interface of the pods has the default route.
+                    items:
+                      description: CIDR is an IPv4 or IPv6 prefix without host bits,
+                        such as 192.0.2.0/24.
+                      maxLength: 49
+                      type: string
+                      x-kubernetes-validations:
+                      - message: must be a prefix without host bits, such as 192.0.2.0/24
+                        rule: isCIDR(self) && cidr(self) == cidr(self).masked()
+                    maxItems: 256
+                    minItems: 1
+                    type: array
+                    x-kubernetes-list-type: atomic
+                  sourceMACs:
+                    description: SourceMACs are the permitted senders in mode Source.
+                    items:
+                      description: MAC is an Ethernet address, such as 02:00:00:00:00:01.
+                      pattern: ^[0-9a-fA-F]{2}(:[0-9a-fA-F]{2}){5}$
+                      type: string
+                    maxItems: 1024
+                    type: array
+                    x-kubernetes-list-type: atomic
+                  vlan:
+                    description: VLAN on the parent. If the node has no such sub-interface,
+                      one is created.
+                    format: int32
+                    maximum: 4094
+                    minimum: 1
+                    type: integer
+                required:
+                - parent
+                type: object
+                x-kubernetes-validations:
+                - fieldPath: .sourceMACs
+                  message: needs mode Source
+                  rule: '!has(self.sourceMACs) || self.mode == ''Source'''
+                - fieldPath: .noPromisc
+                  message: needs mode Passthru
+                  rule: '!self.?noPromisc.orValue(false) || self.mode == ''Passthru'''
+              mtu:
+                description: MTU of the containers' interfaces, in bytes. The default
+                  is that of the parent, less what VXLAN needs.
+                format: int32
+                maximum: 65535
+                minimum: 68
+                type: integer
+              namespaceSelector:
+                description: |-
+                  NamespaceSelector selects the namespaces whose pods may use the network, by the annotation
+                  k8s.v1.cni.cncf.io/networks. Each gets a NetworkAttachmentDefinition with the name of the network. Without it, none
+                  does; {} selects all.
+                properties:
+                  matchExpressions:
+                    description: matchExpressions is a list of label selector requirements.
+                      The requirements are ANDed.
+                    items:
+                      description: |-
+                        A label selector requirement is a selector that contains values, a key, and an operator that
+                        relates the key and values.
+                      properties:
+                        key:
+                          description: key is the label key that the selector applies
+                            to.
+                          type: string
+                        operator:
+                          description: |-
+                            operator represents a key's relationship to a set of values.
+                            Valid operators are In, NotIn, Exists and DoesNotExist.
+                          type: string
+                        values:
+                          description: |-
+                            values is an array of string values. If the operator is In or NotIn,
+                            the values array must be non-empty. If the operator is Exists or DoesNotExist,
+                            the values array must be empty. This array is replaced during a strategic
+                            merge patch.
+                          items:
+                            type: string
+                          type: array
+                          x-kubernetes-list-type: atomic
+                      required:
+                      - key
+                      - operator
+                      type: object
+                    type: array
+                    x-kubernetes-list-type: atomic
+                  matchLabels:
+                    additionalProperties:
+                      type: string
+                    description: |-
+                      matchLabels is a map of {key,value} pairs. A single {key,value} in the matchLabels
+                      map is equivalent to an element of matchExpressions, whose key field is "key", the
+                      operator is "In", and the values array contains only "value". The requirements are ANDed.
+                    type: object
+                type: object
+                x-kubernetes-map-type: atomic
+              segment:
+                description: Segment has the settings of that type.
+                properties:
+                  parent:
+                    description: Parent is the interface that leads to the other nodes.
+                      The default is that of the default route.
+                    maxLength: 127
+                    pattern: ^[^/:\s\x00]+$
+                    type: string
+                  port:
+                    default: 8472
+                    description: 'Port of VXLAN. Cilium also uses 8472, and does not
+                      share it: beside Cilium, set another one, such as 4789.'
+                    format: int32
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                  vlan:
+                    description: VLAN on the parent. The nodes need its sub-interface,
+                      with an address.
+                    format: int32
+                    maximum: 4094
+                    minimum: 1
+                    type: integer
+                  vni:
+                    description: VNI must differ from that of any other network. Without
+                      it, the controller allocates one.
+                    format: int32
+                    maximum: 16777215
+                    minimum: 1
+                    type: integer
+                type: object
+              tenant:
+                description: Tenant is that of the pool.
+                maxLength: 63
+                pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                type: string
+              type:
+                description: Type says how containers are connected.
+                enum:
+                - Macvlan
+                - IPVlan
+                - HostGW
+                - VXLAN
+                - Segment
+                type: string
+              vxlan:
+                description: VXLAN has the settings of that type.
+                properties:
+                  bridge:
+                    description: Bridge is the name of a bridge for the containers
+                      of a node. Without it, the node routes to each container.
+                    maxLength: 15
+                    pattern: ^[a-zA-Z0-9][-._a-zA-Z0-9]*$
+                    type: string
+                  directRouting:
+                    description: DirectRouting uses routes without VXLAN between nodes
+                      that share a subnet.
+                    type: boolean
+                  ipMasq:
+                    description: IPMasq gives packets that leave the network an address
+                      of the node as their source. The default is true.
+                    type: boolean
+                  port:
+                    default: 8472
+                    description: 'Port of VXLAN. Cilium also uses 8472, and does not
+                      share it: beside Cilium, set another one, such as 4789.'
+                    format: int32
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                  vni:
+                    description: VNI must differ from that of any other network. Without
+                      it, the controller allocates one.
+                    format: int32
+                    maximum: 16777215
+                    minimum: 1
+                    type: integer
+                type: object
+            required:
+            - type
+            type: object
+            x-kubernetes-validations:
+            - fieldPath: .macvlan
+              message: is set exactly if type is Macvlan
+              rule: (self.type == 'Macvlan') == has(self.macvlan)
+            - fieldPath: .ipvlan
+              message: is set exactly if type is IPVlan
+              rule: (self.type == 'IPVlan') == has(self.ipvlan)
+            - fieldPath: .hostgw
+              message: needs type HostGW
+              rule: self.type == 'HostGW' || !has(self.hostgw)
+            - fieldPath: .vxlan
+              message: needs type VXLAN
+              rule: self.type == 'VXLAN' || !has(self.vxlan)
+            - fieldPath: .segment
+              message: needs type Segment
+              rule: self.type == 'Segment' || !has(self.segment)
+            - fieldPath: .ipam
+              message: the containers of this network are reached by their addresses;
+                name a pool
+              reason: FieldValueRequired
+              rule: has(self.ipam) || !(self.type in ['HostGW', 'VXLAN']) && self.?ipvlan.?mode.orValue('L2')
+                == 'L2'
+            - fieldPath: .namespaceSelector
+              message: HostGW and VXLAN are for the primary network of pods, which
+                all namespaces have; remove it
+              rule: '!has(self.namespaceSelector) || !(self.type in [''HostGW'', ''VXLAN''])'
+            - fieldPath: .guard
+              message: needs the mode Bridge, Private or VEPA of macvlan, or L2 of
+                ipvlan
+              rule: '!has(self.guard) || !(self.?macvlan.?mode.orValue('''') in [''Passthru'',
+                ''Source'']) && self.?ipvlan.?mode.orValue(''L2'') == ''L2'''
+            - fieldPath: .guard.allowedMACs
+              message: needs type Macvlan or Segment
+              rule: '!self.?guard.?allowedMACs.hasValue() || self.type in [''Macvlan'',
+                ''Segment'']'
+            - fieldPath: .guard.allowedEtherTypes
+              message: needs type Macvlan or Segment
+              rule: '!self.?guard.?allowedEtherTypes.hasValue() || self.type in [''Macvlan'',
+                ''Segment'']'
+            - fieldPath: .macvlan
+              message: services and hostAccess need ipam, and either mode Bridge or
+                guard
+              rule: '!has(self.macvlan) || !has(self.macvlan.services) && !self.macvlan.?hostAccess.orValue(false)
+                || has(self.ipam) && (has(self.guard) || self.macvlan.mode == ''Bridge'')'
+            - fieldPath: .ipvlan
+              message: services and hostAccess need ipam, and either flag Bridge or
+                guard
+              rule: '!has(self.ipvlan) || !has(self.ipvlan.services) && !self.ipvlan.?hostAccess.orValue(false)
+                || has(self.ipam) && (has(self.guard) || self.ipvlan.flag == ''Bridge'')'
+            - fieldPath: .macPrefix
+              message: an ipvlan link has the MAC of its parent; remove it
+              rule: '!has(self.macPrefix) || self.type != ''IPVlan'''
+            - fieldPath: .conflictDetection
+              message: the containers of this network share no link on which they
+                could probe; remove it
+              rule: self.?conflictDetection.orValue('Disabled') == 'Disabled' || !(self.type
+                in ['HostGW', 'VXLAN']) && self.?ipvlan.?mode.orValue('L2') == 'L2'
+          status:
+            description: NetworkStatus is written by the controller.
+            properties:
+              conditions:
+                description: Conditions has the type Ready, which is True if pods
+                  can use the network.
+                items:
+                  description: Condition contains details for one aspect of the current
+                    state of this API Resource.
+                  properties:
+                    lastTransitionTime:
+                      description: |-
+                        lastTransitionTime is the last time the condition transitioned from one status to another.
+                        This should be when the underlying condition changed.  If that is not known, then using the time when the API field changed is acceptable.
+                      format: date-time
+                      type: string
+                    message:
+                      description: |-
+                        message is a human readable message indicating details about the transition.
+                        This may be an empty string.
+                      maxLength: 32768
+                      type: string
+                    observedGeneration:
+                      description: |-
+                        observedGeneration represents the .metadata.generation that the condition was set based upon.
+                        For instance, if .metadata.generation is currently 12, but the .status.conditions[x].observedGeneration is 9, the condition is out of date
+                        with respect to the current state of the instance.
+                      format: int64
+                      minimum: 0
+                      type: integer
+                    reason:
+                      description: |-
+                        reason contains a programmatic identifier indicating the reason for the condition's last transition.
+                        Producers of specific condition types may define expected values and meanings for this field,
+                        and whether the values are considered a guaranteed API.
+                        The value should be a CamelCase string.
+                        This field may not be empty.
+                      maxLength: 1024
+                      minLength: 1
+                      pattern: ^[A-Za-z]([A-Za-z0-9_,:]*[A-Za-z0-9_])?$
+                      type: string
+                    status:
+                      description: status of the condition, one of True, False, Unknown.
+                      enum:
+                      - "True"
+                      - "False"
+                      - Unknown
+                      type: string
+                    type:
+                      description: type of condition in CamelCase or in foo.example.com/CamelCase.
+                      maxLength: 316
+                      pattern: ^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*/)?(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])$
+                      type: string
+                  required:
+                  - lastTransitionTime
+                  - message
+                  - reason
+                  - status
+                  - type
+                  type: object
+                maxItems: 8
+                type: array
+                x-kubernetes-list-map-keys:
+                - type
+                x-kubernetes-list-type: map
+              vni:
+                description: VNI in use. The network keeps it if a later specification
+                  has none.
+                format: int32
+                maximum: 16777215
+                minimum: 1
+                type: integer
+            type: object
+        required:
+        - spec
+        type: object
+        x-kubernetes-validations:
+        - message: metadata.name must have at most 63 characters
+          rule: size(self.metadata.name) <= 63
+    served: true
+    storage: true
+    subresources:
+      status: {}
+---
+# Source: underlay/templates/crds.yaml
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  annotations:
+    argocd.argoproj.io/sync-options: Prune=false
+    controller-gen.kubebuilder.io/version: v0.22.0
+    helm.sh/resource-policy: keep
+  name: nodeendpoints.underlay-cni.github.io
+spec:
+  group: underlay-cni.github.io
+  names:
+    categories:
+    - underlay
+    kind: NodeEndpoint
+    listKind: NodeEndpointList
+    plural: nodeendpoints
+    singular: nodeendpoint
+  scope: Cluster
+  versions:
+  - additionalPrinterColumns:
+    - jsonPath: .spec.hostname
+      name: Hostname
+      type: string
+    - jsonPath: .spec.addresses
+      name: Addresses
+      type: string
+    - jsonPath: .metadata.creationTimestamp
+      name: Age
+      type: date
+    name: v1alpha1
+    schema:
+      openAPIV3Schema:
+        description: |-
+          NodeEndpoint says how other nodes reach a node. The agent of the node writes it, and other agents watch it: it is small,
+          and changes only with the addresses of the node. On Kubernetes it has the name of the Node, and is deleted with it.
+        properties:
+          apiVersion:
+            description: |-
+              APIVersion defines the versioned schema of this representation of an object.
+              Servers should convert recognized schemas to the latest internal value, and
+              may reject unrecognized values.
+              More info: https://git.k8s.io/community/contributors/devel/sig-architecture/api-conventions.md#resources
+            type: string
+          kind:
+            description: |-
+              Kind is a string value representing the REST resource this object represents.
+              Servers may infer this from the endpoint the client submits requests to.
+              Cannot be updated.
+              In CamelCase.
+              More info: https://git.k8s.io/community/contributors/devel/sig-architecture/api-conventions.md#types-kinds
+            type: string
+          metadata:
+            type: object
+          spec:
+            description: NodeEndpointSpec has the addresses of a node.
+            properties:
+              addresses:
+                description: Addresses at which other nodes reach this one, the preferred
+                  address first.
+                items:
+                  description: IP is an IPv4 or IPv6 address, such as 192.0.2.1.
+                  maxLength: 45
+                  type: string
+                  x-kubernetes-validations:
+                  - message: must be an IP address such as 192.0.2.1
+                    rule: isIP(self)
+                maxItems: 1024
+                type: array
+                x-kubernetes-list-type: atomic
+              hostname:
+                description: Hostname is only displayed.
+                type: string
+              segments:
+                description: Segments that the node has containers in.
+                items:
+                  description: VTEP is where a node receives the VXLAN packets of
+                    a segment.
+                  properties:
+                    address:
+                      description: Address of the node.
+                      maxLength: 45
+                      type: string
+                      x-kubernetes-validations:
+                      - message: must be an IP address such as 192.0.2.1
+                        rule: isIP(self)
+                    port:
+                      description: Port at that address.
+                      format: int32
+                      maximum: 65535
+                      minimum: 1
+                      type: integer
+                    vni:
+                      description: VNI of the segment.
+                      format: int32
+                      maximum: 16777215
+                      minimum: 1
+                      type: integer
+                  required:
+                  - address
+                  - port
+                  - vni
+                  type: object
+                maxItems: 16384
+                type: array
+                x-kubernetes-list-type: atomic
+            type: object
+        required:
+        - spec
+        type: object
+    served: true
+    storage: true
+    subresources: {}
+---
+# Source: underlay/templates/crds.yaml
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  annotations:
+    argocd.argoproj.io/sync-options: Prune=false
+    controller-gen.kubebuilder.io/version: v0.22.0
+    helm.sh/resource-policy: keep
+  name: nodestates.underlay-cni.github.io
+spec:
+  group: underlay-cni.github.io
+  names:
+    categories:
+    - underlay
+    kind: NodeState
+    listKind: NodeStateList
+    plural: nodestates
+    singular: nodestate
+  scope: Cluster
+  versions:
+  - additionalPrinterColumns:
+    - jsonPath: .metadata.creationTimestamp
+      name: Age
+      type: date
+    name: v1alpha1
+    schema:
+      openAPIV3Schema:
+        description: |-
+          NodeState has what the agent of a node reports about it. No other agent watches it. It has the name of the node's
+          NodeEndpoint.
+        properties:
+          apiVersion:
+            description: |-
+              APIVersion defines the versioned schema of this representation of an object.
+              Servers should convert recognized schemas to the latest internal value, and
+              may reject unrecognized values.
+              More info: https://git.k8s.io/community/contributors/devel/sig-architecture/api-conventions.md#resources
+            type: string
+          kind:
+            description: |-
+              Kind is a string value representing the REST resource this object represents.
+              Servers may infer this from the endpoint the client submits requests to.
+              Cannot be updated.
+              In CamelCase.
+              More info: https://git.k8s.io/community/contributors/devel/sig-architecture/api-conventions.md#types-kinds
+            type: string
+          metadata:
+            type: object
+          spec:
+            description: NodeStateSpec has the counters of a node.
+            properties:
+              epoch:
+                description: |-
+                  Epoch grows each time that the agent connects. If it is less than the agent remembers, the datastore was restored
+                  from a backup, and the node takes back the blocks that it uses.
+                format: int64
+                minimum: 0
+                type: integer
+            required:
+            - epoch
+            type: object
+          status:
+            description: NodeStateStatus is written by the agent of the node.
+            properties:
+              conditions:
+                description: Conditions of the node.
+                items:
+                  description: Condition contains details for one aspect of the current
+                    state of this API Resource.
+                  properties:
+                    lastTransitionTime:
+                      description: |-
+                        lastTransitionTime is the last time the condition transitioned from one status to another.
+                        This should be when the underlying condition changed.  If that is not known, then using the time when the API field changed is acceptable.
+                      format: date-time
+                      type: string
+                    message:
+                      description: |-
+                        message is a human readable message indicating details about the transition.
+                        This may be an empty string.
+                      maxLength: 32768
+                      type: string
+                    observedGeneration:
+                      description: |-
+                        observedGeneration represents the .metadata.generation that the condition was set based upon.
+                        For instance, if .metadata.generation is currently 12, but the .status.conditions[x].observedGeneration is 9, the condition is out of date
+                        with respect to the current state of the instance.
+                      format: int64
+                      minimum: 0
+                      type: integer
+                    reason:
+                      description: |-
+                        reason contains a programmatic identifier indicating the reason for the condition's last transition.
+                        Producers of specific condition types may define expected values and meanings for this field,
+                        and whether the values are considered a guaranteed API.
+                        The value should be a CamelCase string.
+                        This field may not be empty.
+                      maxLength: 1024
+                      minLength: 1
+                      pattern: ^[A-Za-z]([A-Za-z0-9_,:]*[A-Za-z0-9_])?$
+                      type: string
+                    status:
+                      description: status of the condition, one of True, False, Unknown.
+                      enum:
+                      - "True"
+                      - "False"
+                      - Unknown
+                      type: string
+                    type:
+                      description: type of condition in CamelCase or in foo.example.com/CamelCase.
+                      maxLength: 316
+                      pattern: ^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*/)?(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])$
+                      type: string
+                  required:
+                  - lastTransitionTime
+                  - message
+                  - reason
+                  - status
+                  - type
+                  type: object
+                maxItems: 8
+                type: array
+                x-kubernetes-list-map-keys:
+                - type
+                x-kubernetes-list-type: map
+            type: object
+        required:
+        - spec
+        type: object
+    served: true
+    storage: true
+    subresources:
+      status: {}
 ---
 # Source: underlay/templates/multinetworkpolicies.yaml
 # The resource of the Network Plumbing Working Group: a NetworkPolicy for secondary networks of pods.
@@ -556,6 +1963,13 @@ rules:
   - apiGroups: [underlay-cni.github.io]
     resources: [ipblocks]
     verbs: [get, list, watch, create, update, delete]
+  # Kubernetes deletes these with the Node.
+  - apiGroups: [underlay-cni.github.io]
+    resources: [nodeendpoints, nodestates]
+    verbs: [get, list, watch, create, update]
+  - apiGroups: [underlay-cni.github.io]
+    resources: [nodestates/status]
+    verbs: [update]
   # The secondary networks of pods, and the pools that pods choose.
   - apiGroups: [""]
     resources: [pods, namespaces]
@@ -569,8 +1983,8 @@ rules:
   - apiGroups: [events.k8s.io]
     resources: [events]
     verbs: [create]
-  # An annotation of each Node has the addresses of its agent, which removes the startup taint, and sets the condition
-  # NetworkUnavailable.
+  # An agent watches its own Node, removes the startup taint, and sets the condition NetworkUnavailable. A role cannot
+  # name the Node of a token.
   - apiGroups: [""]
     resources: [nodes, nodes/status]
     verbs: [get, list, watch, update]
@@ -596,7 +2010,7 @@ metadata:
   name: underlay-controller
 rules:
   - apiGroups: [underlay-cni.github.io]
-    resources: [ippools, networks, ipblocks]
+    resources: [ippools, networks, ipblocks, nodeendpoints, nodestates]
     verbs: [get, list, watch, update, delete]
   - apiGroups: [underlay-cni.github.io]
     resources: [ippools/status, networks/status]
@@ -623,7 +2037,7 @@ metadata:
     rbac.authorization.k8s.io/aggregate-to-admin: "true"
 rules:
   - apiGroups: [underlay-cni.github.io]
-    resources: [ippools, networks, ipblocks, bgpconfigurations]
+    resources: [ippools, networks, ipblocks, nodeendpoints, nodestates, bgpconfigurations]
     verbs: [get, list, watch]
   - apiGroups: [k8s.cni.cncf.io]
     resources: [network-attachment-definitions, multi-networkpolicies]
@@ -841,9 +2255,32 @@ spec:
     - name: sameMetadata
       expression: object != null && oldObject != null && ['labels', 'finalizers', 'ownerReferences'].all(k, object.metadata[?k] == oldObject.metadata[?k])
   validations:
-    - expression: "variables.node != '' && ((oldObject == null || oldObject.spec.?node.orValue('') in ['', variables.node]) && (object == null || object.spec.?node.orValue('') in ['', variables.node]) || variables.sameMetadata && ['poolUID', 'cidr', 'node', 'ledger', 'owner', 'inUse', 'mac', 'reservedAt'].all(k, object.spec[?k] == oldObject.spec[?k]))"
+    - expression: "variables.node != '' && ((oldObject == null || oldObject.spec.?node.orValue('') in ['', variables.node]) && (object == null || object.spec.?node.orValue('') in ['', variables.node]) || variables.sameMetadata && ['pool', 'poolUID', 'cidr', 'node', 'ledger', 'owner', 'inUse', 'mac', 'reservedAt'].all(k, object.spec[?k] == oldObject.spec[?k]))"
       reason: Forbidden
       message: an agent may change only the blocks of its own node
+---
+# Source: underlay/templates/policy.yaml
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: underlay-node-objects
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules:
+      - {"apiGroups":["underlay-cni.github.io"],"apiVersions":["*"],"operations":["CREATE","UPDATE","DELETE"],"resources":["nodeendpoints","nodestates","nodestates/status"]}
+  matchConditions:
+    - name: agent
+      expression: request.userInfo.username == 'system:serviceaccount:underlay:underlayd'
+  variables:
+    - name: node
+      expression: request.userInfo.extra[?'authentication.kubernetes.io/node-name'][?0].orValue('')
+    - name: sameMetadata
+      expression: object != null && oldObject != null && ['labels', 'finalizers', 'ownerReferences'].all(k, object.metadata[?k] == oldObject.metadata[?k])
+  validations:
+    - expression: "object != null && object.metadata.name == variables.node && !has(object.metadata.finalizers) && has(object.metadata.ownerReferences) && object.metadata.ownerReferences.all(r, r.apiVersion == 'v1' && r.kind == 'Node' && r.name == variables.node)"
+      reason: Forbidden
+      message: an agent may write only the NodeEndpoint and the NodeState of its own node, with that Node as their owner
 ---
 # Source: underlay/templates/policy.yaml
 apiVersion: admissionregistration.k8s.io/v1
@@ -864,9 +2301,9 @@ spec:
     - name: sameMetadata
       expression: object != null && oldObject != null && ['labels', 'finalizers', 'ownerReferences'].all(k, object.metadata[?k] == oldObject.metadata[?k])
   validations:
-    - expression: "variables.sameMetadata && object.metadata.name == variables.node && (object.spec == oldObject.spec || [object.spec, oldObject.spec].all(s, s.all(k, k == 'taints' || object.spec[?k] == oldObject.spec[?k])) && object.spec.?taints.orValue([]) == oldObject.spec.?taints.orValue([]).filter(t, t.key != 'underlay-cni.github.io/agent-not-ready'))"
+    - expression: "variables.sameMetadata && object.metadata.?annotations == oldObject.metadata.?annotations && object.metadata.name == variables.node && (object.spec == oldObject.spec || [object.spec, oldObject.spec].all(s, s.all(k, k == 'taints' || object.spec[?k] == oldObject.spec[?k])) && object.spec.?taints.orValue([]) == oldObject.spec.?taints.orValue([]).filter(t, t.key != 'underlay-cni.github.io/agent-not-ready'))"
       reason: Forbidden
-      message: an agent may change only the annotations and the status of its own Node, and remove its startup taint; if a mutating policy changes the labels of Nodes, exclude the agents from it
+      message: an agent may change only the status of its own Node, and remove its startup taint; if a mutating policy changes the metadata of Nodes, exclude the agents from it
 ---
 # Source: underlay/templates/policy.yaml
 apiVersion: admissionregistration.k8s.io/v1
@@ -943,6 +2380,15 @@ metadata:
   name: underlay-blocks
 spec:
   policyName: underlay-blocks
+  validationActions: [Deny]
+---
+# Source: underlay/templates/policy.yaml
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: underlay-node-objects
+spec:
+  policyName: underlay-node-objects
   validationActions: [Deny]
 ---
 # Source: underlay/templates/policy.yaml

@@ -74,7 +74,7 @@ func TestAgent(t *testing.T) {
 func TestAgentHangs(t *testing.T) {
 	t.Parallel()
 	c := e2etest.NewCluster(t, 2)
-	c.Create("pool", e2etest.ClusterPool)
+	c.Apply(e2etest.ClusterPool)
 	h2 := c.Nodes[1]
 	first := e2etest.Attach(t, h2.Host, "first", h2.FromPool("tenants", nil))
 	_, rt := e2etest.NewContainer(t, h2.Host, "late")

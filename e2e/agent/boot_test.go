@@ -45,7 +45,7 @@ func startLXC(t *testing.T, m *e2etest.Node, bootID string) (enter []string, sto
 func TestOwnBootID(t *testing.T) {
 	t.Parallel()
 	c := e2etest.NewCluster(t, 1)
-	c.Create("pool", e2etest.RedPool)
+	c.Apply(e2etest.RedPool)
 	m := c.Nodes[0]
 	m.StopAgent(syscall.SIGTERM)
 	var ledgers []string

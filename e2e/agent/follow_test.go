@@ -59,7 +59,7 @@ func TestFollowMTU(t *testing.T) {
 // TestFollowOverlayMTU: running containers have the MTU that VXLAN leaves.
 func TestFollowOverlayMTU(t *testing.T) {
 	t.Parallel()
-	c := e2etest.NewOverlayCluster(t, 2, 1, `{"name": "pods", "pool": "pods", "type": "vxlan", "vni": 7}`)
+	c := e2etest.NewOverlayCluster(t, 2, 1, lab.Network("pods", "type: VXLAN, ipam: {pool: pods}, vxlan: {vni: 7}"))
 	a, b := c.Nodes[0].Overlaid("a", nil), c.Nodes[1].Overlaid("b", nil)
 	waitMTU(t, 1450, a, b)
 	for _, mtu := range []int{1400, 1500} {
@@ -93,9 +93,9 @@ func waitRoutes(t *testing.T, a *e2etest.Attachment, table, want string) {
 
 // lanPool returns a cluster pool on the subnet of the hosts, with routes.
 func lanPool(routes string) string {
-	return `{"name": "lan", "mode": "flat", "routes": [` + routes + `],
-		"ranges": [[{"subnet": "192.0.2.0/24", "rangeStart": "192.0.2.100", "rangeEnd": "192.0.2.199", "gateway": "192.0.2.254"}],
-			[{"subnet": "2001:db8::/64", "rangeStart": "2001:db8::100", "rangeEnd": "2001:db8::1ff"}]]}`
+	return lab.Pool("lan", `routes: [`+routes+`],
+		ipv4: {ranges: [{subnet: 192.0.2.0/24, start: 192.0.2.100, end: 192.0.2.199, gateway: 192.0.2.254}]},
+		ipv6: {ranges: [{subnet: "2001:db8::/64", start: "2001:db8::100", end: "2001:db8::1ff"}]}`)
 }
 
 // TestFollowPoolRoutes: running containers get the routes that their pool has now, also in a table for source-based routing.
@@ -104,12 +104,12 @@ func TestFollowPoolRoutes(t *testing.T) {
 	t.Parallel()
 	c := e2etest.NewCluster(t, 1)
 	h := c.Nodes[0]
-	c.Create("pool", lanPool(`{"dst": "10.1.0.0/16"}, {"dst": "10.2.0.0/16"}, {"dst": "10.3.0.0/16"}`))
+	c.Apply(lanPool(`{"dst": "10.1.0.0/16"}, {"dst": "10.2.0.0/16"}, {"dst": "10.3.0.0/16"}`))
 	plain, edited := e2etest.Attach(t, h.Host, "plain", h.FromPool("lan", nil)), e2etest.Attach(t, h.Host, "edited", h.FromPool("lan", nil))
 	none := e2etest.Attach(t, h.Host, "none", e2etest.Conf(t, h.Host, e2etest.Keys{"ipam": json.RawMessage(`{"type": "underlay", "pool": "lan", "routes": []}`)}))
 	e2etest.IP(t, plain.Namespace, "route add 192.0.2.0/24 dev eth0 table 1002", "route add 10.1.0.0/16 via 192.0.2.254 table 1002")
 	e2etest.IP(t, edited.Namespace, "route replace 10.1.0.0/16 via 192.0.2.9", "route del 10.3.0.0/16", "route add 10.9.0.0/16 via 192.0.2.9")
-	c.Write("pool", "update", lanPool(`{"dst": "10.2.0.0/16", "gw": "192.0.2.253"}, {"dst": "10.3.0.0/16"}, {"dst": "0.0.0.0/0"}`))
+	c.Apply(lanPool(`{"dst": "10.2.0.0/16", "gw": "192.0.2.253"}, {"dst": "10.3.0.0/16"}, {"dst": "0.0.0.0/0"}`))
 	waitRoutes(t, plain, "main", "default 192.0.2.254, 10.2.0.0/16 192.0.2.253, 10.3.0.0/16 192.0.2.254")
 	waitRoutes(t, plain, "1002", "default 192.0.2.254, 10.2.0.0/16 192.0.2.253")
 	waitRoutes(t, edited, "main", "default 192.0.2.254, 10.1.0.0/16 192.0.2.9, 10.2.0.0/16 192.0.2.253, 10.9.0.0/16 192.0.2.9")
@@ -126,10 +126,9 @@ func TestFollowServices(t *testing.T) {
 	c := e2etest.NewCluster(t, 2)
 	h := c.Nodes[1] // the first one has the datastore at its address
 	network := func(services string) string {
-		return `{"name": "lan", "pool": "lan", "type": "macvlan", "interface": "eth1", "services": [` + services + `]}`
+		return lab.Network("lan", "type: Macvlan, ipam: {pool: lan}, macvlan: {parent: eth1, services: ["+services+"]}")
 	}
-	c.Create("pool", lanPool(""))
-	c.Create("network", network(`"10.96.0.0/16", "10.97.0.0/16"`))
+	c.Apply(lanPool(""), network(`"10.96.0.0/16", "10.97.0.0/16"`))
 	services := []string{"10.96.0.0/16", "10.97.0.0/16"}
 	all := []*e2etest.Attachment{
 		e2etest.Attach(t, h.Host, "shimmed", h.FromPool("lan", e2etest.Keys{"services": services})),
@@ -137,7 +136,7 @@ func TestFollowServices(t *testing.T) {
 	}
 	e2etest.Attach(t, h.Host, "early", h.FromPool("lan", nil))
 	e2etest.IP(t, h.Namespace, "addr add 10.98.0.1/32 dev lo") // as kube-proxy does with IPVS
-	c.Write("network", "update", network(`"10.96.0.0/16", "10.98.0.0/16"`))
+	c.Apply(network(`"10.96.0.0/16", "10.98.0.0/16"`))
 	reached := func(via string) {
 		t.Helper()
 		for _, a := range all {

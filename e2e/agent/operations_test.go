@@ -88,7 +88,7 @@ func (o *operator) typeCommands(lines []string) (output string) {
 func TestOperations(t *testing.T) {
 	t.Parallel()
 	c := e2etest.NewHostgwCluster(t, 3)
-	c.Create("pool", e2etest.ClusterPool)
+	c.Apply(e2etest.ClusterPool)
 	h1, h2, h3 := c.Nodes[0], c.Nodes[1], c.Nodes[2]
 	commands := guide(t)
 	block := func(heading string, n int) (lines []string) {

@@ -43,7 +43,7 @@ func TestUnit(t *testing.T) {
 	}
 
 	c := e2etest.NewHostgwCluster(t, 2)
-	c.Create("pool", e2etest.RedPool)
+	c.Apply(e2etest.RedPool)
 	h1, h2 := c.Nodes[0], c.Nodes[1]
 	h1.Configure(e2etest.Keys{"api": e2etest.Keys{"group": "daemon"}})
 	h1.StopAgent(syscall.SIGTERM)

@@ -53,7 +53,8 @@ func (b *bench) comparePools(ctx context.Context) (err error) {
 	if err := loopbackUp(); err != nil {
 		return err
 	}
-	s, _, err := b.serve(ctx, "pools", `{"name":"a","mode":"flat","ranges":[[{"subnet":"10.10.0.0/16","gateway":"10.10.0.1"}]],"routes":[{"dst":"0.0.0.0/0"}],"blockSize":24}`)
+	s, _, err := b.serve(ctx, "pools", `blockSize: {ipv4: 24}, routes: [{dst: 0.0.0.0/0}],
+		ipv4: {ranges: [{subnet: 10.10.0.0/16, gateway: 10.10.0.1}]}`)
 	if err != nil {
 		return err
 	}

@@ -16,6 +16,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/underlay-cni/underlay/e2e/scale"
+	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
 )
 
 // Sections about a large cluster.
@@ -46,7 +47,7 @@ func (b *bench) crowd(ctx context.Context) error {
 	if err := loopbackUp(); err != nil {
 		return err
 	}
-	const plenty = `{"name":"a","mode":"flat","ranges":[[{"subnet":"10.0.0.0/16"}]]}`
+	const plenty = `ipv4: {ranges: [{subnet: 10.0.0.0/16}]}`
 	if err := b.start(ctx, sectionCrowd, plenty, b.agents); err != nil {
 		return err
 	}
@@ -54,7 +55,7 @@ func (b *bench) crowd(ctx context.Context) error {
 	for 1<<(32-bits)-2 < b.agents {
 		bits--
 	}
-	scarce := fmt.Sprintf(`{"name":"a","mode":"flat","ranges":[[{"subnet":"10.0.0.0/%d"}]]}`, bits)
+	scarce := fmt.Sprintf(`ipv4: {ranges: [{subnet: 10.0.0.0/%d}]}`, bits)
 	return b.start(ctx, sectionScarce, scarce, b.agents)
 }
 
@@ -70,7 +71,7 @@ func loopbackUp() error {
 	return nil
 }
 
-// serve starts an etcd with a pool.
+// serve starts an etcd with the pool "a", whose specification is given as for scale.CreatePool.
 func (b *bench) serve(ctx context.Context, name, pool string) (s *scale.Server, fill func(scale.Others) error, err error) {
 	dir := filepath.Join(b.scratch, "crowd", name)
 	if err := os.MkdirAll(dir, 0o755); err != nil {
@@ -79,7 +80,7 @@ func (b *bench) serve(ctx context.Context, name, pool string) (s *scale.Server, 
 	if s, err = scale.Serve(ctx, dir); err != nil {
 		return nil, nil, err
 	}
-	p, err := scale.CreatePool(ctx, s.Endpoint, pool)
+	p, err := scale.CreatePool(ctx, s.Endpoint, "a", pool)
 	if err != nil {
 		return nil, nil, errors.Join(err, s.Stop())
 	}
@@ -212,11 +213,11 @@ func (b *bench) resident(ctx context.Context) error {
 	}{
 		{"MB without a datastore", scale.Others{}, holding{}},
 		{whatIdle, scale.Others{Nodes: 1000, Blocks: 5000}, holding{}},
-		{"MB with 5,000 nodes on its subnet: 5,000 routes in the kernel", scale.Others{Nodes: 5000, Blocks: 5000, Backend: "hostgw"}, holding{routes: 5000}},
+		{"MB with 5,000 nodes on its subnet: 5,000 routes in the kernel", scale.Others{Nodes: 5000, Blocks: 5000, Backend: v1alpha1.NetworkHostGW}, holding{routes: 5000}},
 		// Of the FDB entries, 5,000 belong to the network. In the segment, each node has
 		// an entry for broadcast, and each endpoint has one on the device and one on the
 		// bridge. The measured node has an endpoint, too.
-		{whatFull, scale.Others{Nodes: 5000, Blocks: 5000, Backend: "vxlan", Segment: 5001}, holding{5000, 10_001, 20_001}},
+		{whatFull, scale.Others{Nodes: 5000, Blocks: 5000, Backend: v1alpha1.NetworkVXLAN, Segment: 5001}, holding{5000, 10_001, 20_001}},
 	} {
 		size, err := b.weighAgent(ctx, c.others, c.want)
 		if err != nil {
@@ -242,7 +243,7 @@ func (b *bench) weighAgent(ctx context.Context, others scale.Others, want holdin
 	}
 	defer func() { err = errors.Join(err, leave()) }()
 	if others.Nodes > 0 {
-		s, fill, err := b.serve(ctx, name, `{"name":"a","mode":"routed","ranges":[[{"subnet":"10.0.0.0/12"}]]}`)
+		s, fill, err := b.serve(ctx, name, `mode: Routed, ipv4: {ranges: [{subnet: 10.0.0.0/12}]}`)
 		if err != nil {
 			return 0, err
 		}

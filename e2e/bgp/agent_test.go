@@ -101,7 +101,7 @@ func TestBGPAgent(t *testing.T) {
 	t.Parallel()
 	r := newRacks(t)
 	anycast := netip.MustParsePrefix("203.0.113.128/28")
-	r.speak(e2etest.Keys{"as": 65101, "communities": []string{"65001:100"}, "announce": []string{anycast.String()}})
+	r.speak(e2etest.Keys{"localASN": 65101, "communities": []string{"65001:100"}, "announce": []string{anycast.String()}})
 	var pods []*e2etest.Attachment
 	for _, h := range r.Nodes {
 		pods = append(pods, h.Pod("a", e2etest.Keys{"ipMasq": true}))
@@ -181,7 +181,7 @@ func TestBGPAgent(t *testing.T) {
 func TestBGPClaim(t *testing.T) {
 	t.Parallel()
 	r := newRacks(t)
-	r.speak(e2etest.Keys{"as": 65101})
+	r.speak(e2etest.Keys{"localASN": 65101})
 	h1, r2 := r.Nodes[0], r.routers[1]
 	pod := h1.Pod("a", nil)
 	blocks := r.blocks("h1")
@@ -190,7 +190,7 @@ func TestBGPClaim(t *testing.T) {
 			t.Logf("a block is known two hops away %s after the ADD that claimed it", routerGets(t, r2, b, true))
 		}
 	}
-	h1.Ctl("network", "delete", "pods")
+	h1.Ctl("delete", "network", "pods")
 	for _, b := range blocks {
 		routerGets(t, r2, b, false)
 	}
@@ -209,10 +209,10 @@ func TestBGPTwoRouters(t *testing.T) {
 		t.Fatal(err)
 	}
 	h1.StopAgent(syscall.SIGTERM)
-	h1.Configure(e2etest.Keys{"bgp": e2etest.Keys{"as": 65101, "bfd": "300ms", "routers": []e2etest.Keys{{"address": "192.0.2.254"}, {"address": "198.18.0.2"}}}})
+	h1.Configure(e2etest.Keys{"bgp": e2etest.Keys{"localASN": 65101, "bfd": "300ms", "peers": []e2etest.Keys{{"address": "192.0.2.254"}, {"address": "198.18.0.2"}}}})
 	r.StartAgents()
 	h3.StopAgent(syscall.SIGTERM)
-	h3.Configure(e2etest.Keys{"bgp": e2etest.Keys{"as": 65101}})
+	h3.Configure(e2etest.Keys{"bgp": e2etest.Keys{"localASN": 65101}})
 	r.StartAgents()
 	pod, other := h1.Pod("a", nil), h3.Pod("a", nil)
 	e2etest.PingBoth(t, pod.Station, other.Station)

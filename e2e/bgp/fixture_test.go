@@ -44,9 +44,7 @@ func newRacks(t *testing.T) *racks {
 	})
 	startBIRD(t, r.routers[0], routerBIRD)
 	startFRR(t, r.routers[1], routerFRR)
-	for _, kind := range []string{"pool", "network"} {
-		r.Create(kind, readConf(t, "bgp/"+kind+".json"))
-	}
+	r.Apply(readConf(t, "bgp/pods.yaml"))
 	return r
 }
 

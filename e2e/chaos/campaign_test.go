@@ -98,16 +98,7 @@ func (x *campaign) setUp() {
 	x.t.Helper()
 	x.c = lab.NewCluster(x.t, lab.ClusterConfig{Bin: bin, Nodes: hosts, IPv6: true, Apart: true, Logs: *keep, Prepare: x.prepare,
 		Agent: map[string]any{"interfaces": keys{"lan": keys{"name": "eth1"}}}})
-	for _, p := range pools {
-		if err := x.c.Nodes[0].Create("pool", p); err != nil {
-			x.t.Fatal(err)
-		}
-	}
-	for _, n := range networks {
-		if err := x.c.Nodes[0].Create("network", n); err != nil {
-			x.t.Fatal(err)
-		}
-	}
+	x.c.Apply(append(pools, networks...)...)
 }
 
 // prepare mounts a host's file systems and creates the foreign objects.

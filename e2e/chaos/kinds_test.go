@@ -10,12 +10,18 @@ import (
 
 // Pools of the cluster, by name. lan is small, so that it is sometimes exhausted.
 var pools = []string{
-	`{"name": "lan", "mode": "flat", "ranges": [
-		[{"subnet": "192.0.2.0/24", "rangeStart": "192.0.2.64", "rangeEnd": "192.0.2.95"}],
-		[{"subnet": "2001:db8::/64", "rangeStart": "2001:db8::100", "rangeEnd": "2001:db8::11f"}]]}`,
-	`{"name": "seg", "mode": "flat", "ranges": [[{"subnet": "10.9.0.0/24"}], [{"subnet": "fd00:9::/64"}]]}`,
-	`{"name": "pods", "mode": "routed", "blockSize": 28, "blockSizeIPv6": 124, "ranges": [[{"subnet": "10.5.0.0/22"}], [{"subnet": "fd00:5::/112"}]]}`,
-	`{"name": "far", "mode": "routed", "blockSize": 28, "blockSizeIPv6": 124, "ranges": [[{"subnet": "10.6.0.0/22"}], [{"subnet": "fd00:6::/112"}]]}`,
+	lab.Pool("lan", `
+		ipv4: {ranges: [{subnet: 192.0.2.0/24, start: 192.0.2.64, end: 192.0.2.95}]},
+		ipv6: {ranges: [{subnet: "2001:db8::/64", start: "2001:db8::100", end: "2001:db8::11f"}]}`),
+	lab.Pool("seg", `
+		ipv4: {ranges: [{subnet: 10.9.0.0/24, gateway: 10.9.0.1}]},
+		ipv6: {ranges: [{subnet: "fd00:9::/64", gateway: "fd00:9::1"}]}`),
+	lab.Pool("pods", `mode: Routed, blockSize: {ipv4: 28, ipv6: 124},
+		ipv4: {ranges: [{subnet: 10.5.0.0/22}]},
+		ipv6: {ranges: [{subnet: "fd00:5::/112"}]}`),
+	lab.Pool("far", `mode: Routed, blockSize: {ipv4: 28, ipv6: 124},
+		ipv4: {ranges: [{subnet: 10.6.0.0/22}]},
+		ipv6: {ranges: [{subnet: "fd00:6::/112"}]}`),
 }
 
 // lanSize is the number of addresses of each family in lan.
@@ -32,8 +38,8 @@ const (
 )
 
 var networks = []string{
-	`{"name": "pods", "pool": "pods", "type": "hostgw"}`,
-	fmt.Sprintf(`{"name": "far", "pool": "far", "type": "vxlan", "vni": %d}`, farVNI),
+	lab.Network("pods", "type: HostGW, ipam: {pool: pods}"),
+	lab.Network("far", fmt.Sprintf("type: VXLAN, ipam: {pool: far}, vxlan: {vni: %d}", farVNI)),
 }
 
 type keys map[string]any

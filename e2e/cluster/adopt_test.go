@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"github.com/underlay-cni/underlay/e2e/e2etest"
+	"github.com/underlay-cni/underlay/e2e/lab"
 )
 
 // TestClusterAdopts: if a new cluster pool covers ranges that hosts already allocate from
@@ -19,9 +20,9 @@ func TestClusterAdopts(t *testing.T) {
 			seen.note(e2etest.Attach(t, m.Host, fmt.Sprint("old", i), e2etest.Conf(t, m.Host, nil)))
 		}
 	}
-	c.Create("pool", `{"name": "all", "mode": "flat", "ranges": [
-		[{"subnet": "192.0.2.0/24", "rangeStart": "192.0.2.10", "rangeEnd": "192.0.2.29"}],
-		[{"subnet": "2001:db8::/64", "rangeStart": "2001:db8::10", "rangeEnd": "2001:db8::23"}]]}`)
+	c.Apply(lab.Pool("all", `
+		ipv4: {ranges: [{subnet: 192.0.2.0/24, start: 192.0.2.10, end: 192.0.2.29}]},
+		ipv6: {ranges: [{subnet: "2001:db8::/64", start: "2001:db8::10", end: "2001:db8::23"}]}`))
 	for a := range seen {
 		e2etest.Within(t, func() error {
 			if node, err := nodeOf(c.Nodes[0], a); err != nil || node == "" {

@@ -18,7 +18,7 @@ import (
 func TestClusterHosts(t *testing.T) {
 	t.Parallel()
 	c := e2etest.NewCluster(t, 3)
-	c.Create("pool", e2etest.ClusterPool)
+	c.Apply(e2etest.ClusterPool)
 	h1, h2, h3 := c.Nodes[0], c.Nodes[1], c.Nodes[2]
 	var all []*e2etest.Attachment
 	seen := holders{}
@@ -81,7 +81,7 @@ func TestClusterHosts(t *testing.T) {
 func TestClusterPartition(t *testing.T) {
 	t.Parallel()
 	c := e2etest.NewCluster(t, 3)
-	c.Create("pool", strings.Replace(e2etest.ClusterPool, "preferred", "required", 1))
+	c.Apply(strings.Replace(e2etest.ClusterPool, "Preferred", "Required", 1))
 	h2, h3 := c.Nodes[1], c.Nodes[2]
 	pod := [][2]string{{"K8S_POD_NAMESPACE", "db"}, {"K8S_POD_NAME", "web-0"}}
 	was := e2etest.Attach(t, h2.Host, "a", h2.FromPool("tenants", nil), pod...)

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/underlay-cni/underlay/e2e/e2etest"
+	"github.com/underlay-cni/underlay/e2e/lab"
 )
 
 // waitAgreement waits until the datastore and the ledgers agree about the owner of each block.
@@ -62,9 +63,9 @@ func waitAgreement(c *e2etest.Cluster) {
 func TestClusterRestored(t *testing.T) {
 	t.Parallel()
 	c := e2etest.NewCluster(t, 3)
-	c.Create("pool", `{"name": "tenants", "mode": "flat", "ranges": [
-		[{"subnet": "192.0.2.0/24", "rangeStart": "192.0.2.100", "rangeEnd": "192.0.2.131"}],
-		[{"subnet": "2001:db8::/64", "rangeStart": "2001:db8::100", "rangeEnd": "2001:db8::11f"}]]}`)
+	c.Apply(lab.Pool("tenants", `
+		ipv4: {ranges: [{subnet: 192.0.2.0/24, start: 192.0.2.100, end: 192.0.2.131}]},
+		ipv6: {ranges: [{subnet: "2001:db8::/64", start: "2001:db8::100", end: "2001:db8::11f"}]}`))
 	h1 := c.Nodes[0]
 	seen := holders{}
 	add := func(n int) {
@@ -129,7 +130,8 @@ func attachSoon(m *e2etest.Node, name, conf string) *e2etest.Attachment {
 func TestClusterPoolFull(t *testing.T) {
 	t.Parallel()
 	c := e2etest.NewCluster(t, 2)
-	c.Create("pool", `{"name": "few", "mode": "flat", "cooldown": "0s", "ranges": [[{"subnet": "192.0.2.0/24", "rangeStart": "192.0.2.100", "rangeEnd": "192.0.2.105"}]]}`)
+	c.Apply(lab.Pool("few", `cooldown: 0s,
+		ipv4: {ranges: [{subnet: 192.0.2.0/24, start: 192.0.2.100, end: 192.0.2.105}]}`))
 	h1, h2 := c.Nodes[0], c.Nodes[1]
 	seen := map[netip.Addr]bool{}
 	var first *e2etest.Attachment
@@ -173,8 +175,9 @@ func TestThreeServers(t *testing.T) {
 		}
 		m.Configure(e2etest.Keys{"datastore": e2etest.Keys{"embedded": server}})
 	})
-	c.Create("pool", `{"name": "lan", "mode": "flat", "ranges": [
-		[{"subnet": "192.0.2.0/24", "rangeStart": "192.0.2.128"}], [{"subnet": "2001:db8::/64", "rangeStart": "2001:db8::100", "rangeEnd": "2001:db8::1ff"}]]}`)
+	c.Apply(lab.Pool("lan", `
+		ipv4: {ranges: [{subnet: 192.0.2.0/24, start: 192.0.2.128}]},
+		ipv6: {ranges: [{subnet: "2001:db8::/64", start: "2001:db8::100", end: "2001:db8::1ff"}]}`))
 	h1, h2 := c.Nodes[0], c.Nodes[1]
 	conf := h2.FromPool("lan", nil)
 	e2etest.Attach(t, h2.Host, "before", conf).Del()
@@ -195,8 +198,9 @@ func TestThreeServers(t *testing.T) {
 func TestStartOffline(t *testing.T) {
 	t.Parallel()
 	c := e2etest.NewCluster(t, 2)
-	c.Create("pool", `{"name": "lan", "mode": "flat", "blockSize": 28, "blockSizeIPv6": 124, "ranges": [
-		[{"subnet": "192.0.2.0/24", "rangeStart": "192.0.2.128"}], [{"subnet": "2001:db8::/64", "rangeStart": "2001:db8::100", "rangeEnd": "2001:db8::1ff"}]]}`)
+	c.Apply(lab.Pool("lan", `blockSize: {ipv4: 28, ipv6: 124},
+		ipv4: {ranges: [{subnet: 192.0.2.0/24, start: 192.0.2.128}]},
+		ipv6: {ranges: [{subnet: "2001:db8::/64", start: "2001:db8::100", end: "2001:db8::1ff"}]}`))
 	h1, h2 := c.Nodes[0], c.Nodes[1]
 	conf := h2.FromPool("lan", nil)
 	before := e2etest.Attach(t, h2.Host, "before", conf)
@@ -231,7 +235,7 @@ func TestStartOffline(t *testing.T) {
 func TestDatastoreLost(t *testing.T) {
 	t.Parallel()
 	c := e2etest.NewCluster(t, 2)
-	c.Create("pool", e2etest.ClusterPool)
+	c.Apply(e2etest.ClusterPool)
 	for _, m := range c.Nodes {
 		e2etest.Attach(t, m.Host, "a", m.FromPool("tenants", nil))
 	}
@@ -242,7 +246,7 @@ func TestDatastoreLost(t *testing.T) {
 		t.Fatal(err)
 	}
 	c.StartAgents()
-	c.Create("pool", e2etest.ClusterPool)
+	c.Apply(e2etest.ClusterPool)
 	e2etest.Within(t, func() error {
 		all, err := c.Nodes[0].Blocks()
 		used := 0

@@ -1,19 +1,7 @@
 package cluster_test
 
 import (
-	"context"
-	"crypto/tls"
 	"errors"
-	"fmt"
-	"io"
-	"log"
-	"net"
-	"net/http"
-	"net/http/httputil"
-	"net/url"
-	"os"
-	"os/exec"
-	"path/filepath"
 	"strings"
 	"syscall"
 	"testing"
@@ -21,9 +9,8 @@ import (
 
 	"github.com/containernetworking/cni/pkg/types"
 
-	"github.com/underlay-cni/underlay/e2e/binaries"
 	"github.com/underlay-cni/underlay/e2e/e2etest"
-	"github.com/underlay-cni/underlay/pkg/testutil"
+	"github.com/underlay-cni/underlay/e2e/lab"
 )
 
 // TestClusterKubernetes: hosts without an etcd share one pool in the Kubernetes API. They
@@ -31,47 +18,16 @@ import (
 // address.
 func TestClusterKubernetes(t *testing.T) {
 	t.Parallel()
-	bin, dir := t.TempDir(), t.TempDir()
-	if err := testutil.BuildAPIServer(t.Context(), bin); err != nil {
-		t.Fatal(err)
-	}
-	root, err := binaries.Root()
-	if err != nil {
-		t.Fatal(err)
-	}
-	testutil.NewCA(t, dir, "ca").Issue(t, "client", testutil.APIServerAdmins)
-	var api *testutil.APIServer
-	var kubeconfig string
-	c := e2etest.NewCluster(t, 3, func(m *e2etest.Node) {
-		if api == nil {
-			api = testutil.NewAPIServer(t, testutil.APIServerConfig{Bin: bin, Dir: dir, IP: "192.0.2.1", CRDs: filepath.Join(root, "conf", "kubernetes", "chart", "templates", "crds.yaml"),
-				Start: func(cmd *exec.Cmd) error { return m.Do(cmd.Start) }})
-			kubeconfig = serveNodes(t, m, dir)
-		}
-		node := fmt.Sprintf(`{"apiVersion": "underlay-test.github.io/v1", "kind": "Node", "metadata": {"name": %q}}`, m.Name)
-		if _, err := api.Request("POST", testutil.APIServerNodesPath, node); err != nil {
-			t.Fatal(err)
-		}
-		m.Configure(e2etest.Keys{"datastore": e2etest.Keys{"kubernetes": e2etest.Keys{"kubeconfig": kubeconfig}}})
-	})
-	c.Create("pool", `{"name": "few", "mode": "flat", "ranges": [
-		[{"subnet": "192.0.2.0/24", "rangeStart": "192.0.2.100", "rangeEnd": "192.0.2.111"}],
-		[{"subnet": "2001:db8::/64", "rangeStart": "2001:db8::100", "rangeEnd": "2001:db8::10b"}]]}`)
+	c, api := e2etest.NewKubernetesCluster(t, 3)
+	c.Apply(lab.Pool("few", `
+		ipv4: {ranges: [{subnet: 192.0.2.0/24, start: 192.0.2.100, end: 192.0.2.111}]},
+		ipv6: {ranges: [{subnet: "2001:db8::/64", start: "2001:db8::100", end: "2001:db8::10b"}]}`))
 	seen := holders{}
 	add := func(m *e2etest.Node, name string) *e2etest.Attachment {
 		t.Helper()
 		return seen.note(e2etest.Attach(t, m.Host, name, m.FromPool("few", nil)))
 	}
 	h1, h2, h3 := c.Nodes[0], c.Nodes[1], c.Nodes[2]
-	controller := exec.Command(filepath.Join(e2etest.Ours, "underlayd"), "--controller", "--config", h1.ConfFile)
-	controller.Env, controller.Stderr = append(os.Environ(), h1.DirEnv()...), h1.Log
-	if err := h1.Do(controller.Start); err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() {
-		_ = controller.Process.Signal(syscall.SIGTERM)
-		_ = controller.Wait()
-	})
 	first := add(h1, "a")
 	e2etest.Reaches(t, first.Station, add(h2, "a").Station)
 	add(h3, "a")
@@ -103,53 +59,4 @@ func TestClusterKubernetes(t *testing.T) {
 	if list := h2.Ctl("node", "list"); strings.Count(list, "yes") != 3 {
 		t.Errorf("underlayctl node list:\n%s", list)
 	}
-}
-
-// serveNodes serves the API on the host, with Nodes under their usual path: the test API
-// server only supports custom resources. It returns a kubeconfig.
-func serveNodes(t *testing.T, m *e2etest.Node, dir string) string {
-	t.Helper()
-	client, err := tls.LoadX509KeyPair(filepath.Join(dir, "client.pem"), filepath.Join(dir, "client.key"))
-	if err != nil {
-		t.Fatal(err)
-	}
-	proxy := &httputil.ReverseProxy{
-		Rewrite: func(r *httputil.ProxyRequest) {
-			r.SetURL(&url.URL{Scheme: "https", Host: "192.0.2.1:6443"})
-			if rest, ok := strings.CutPrefix(r.Out.URL.Path, "/api/v1/nodes"); ok {
-				r.Out.URL.Path = testutil.APIServerNodesPath + rest
-			}
-		},
-		Transport: &http.Transport{
-			TLSClientConfig: &tls.Config{Certificates: []tls.Certificate{client}, InsecureSkipVerify: true},
-			DialContext: func(ctx context.Context, network, address string) (conn net.Conn, err error) {
-				err = m.Do(func() error {
-					conn, err = (&net.Dialer{}).DialContext(ctx, network, address)
-					return err
-				})
-				return conn, err
-			},
-		},
-		FlushInterval: -1, // watches need unbuffered responses
-		ErrorHandler:  func(http.ResponseWriter, *http.Request, error) { panic(http.ErrAbortHandler) },
-		ErrorLog:      log.New(io.Discard, "", 0),
-	}
-	var l net.Listener
-	err = m.Do(func() error {
-		l, err = net.Listen("tcp", "192.0.2.1:8080")
-		return err
-	})
-	if err != nil {
-		t.Fatal(err)
-	}
-	server := &http.Server{Handler: proxy}
-	go server.Serve(l)
-	t.Cleanup(func() { server.Close() })
-	file := filepath.Join(dir, "kubeconfig-nodes")
-	const text = `{apiVersion: v1, kind: Config, current-context: a, clusters: [{name: a, cluster: {server: "http://192.0.2.1:8080"}}],
-		contexts: [{name: a, context: {cluster: a}}]}`
-	if err := os.WriteFile(file, []byte(text), 0o600); err != nil {
-		t.Fatal(err)
-	}
-	return file
 }

@@ -13,7 +13,7 @@ import (
 	"github.com/underlay-cni/underlay/e2e/e2etest"
 	"github.com/underlay-cni/underlay/e2e/lab"
 	"github.com/underlay-cni/underlay/ipam"
-	"github.com/underlay-cni/underlay/ipam/datastore"
+	"github.com/underlay-cni/underlay/ipam/datastore/datastoretest"
 )
 
 // These tests run plugins on a node whose agent is down. The ledger already knows the
@@ -21,11 +21,10 @@ import (
 
 const redUID = "6a4f2f0e-3f0f-4c49-9a3e-1f1d5f6a7b01"
 
-// red is a pool of eight addresses of each family, in blocks of four.
-const red = `{"name": "red", "mode": "flat", "blockSize": 30, "blockSizeIPv6": 126, "ranges": [
-	[{"subnet": "192.0.2.0/24", "rangeStart": "192.0.2.8", "rangeEnd": "192.0.2.15"}],
-	[{"subnet": "2001:db8::/64", "rangeStart": "2001:db8::8", "rangeEnd": "2001:db8::f"}]],
-	"routes": [{"dst": "198.51.100.0/24"}, {"dst": "2001:db8:1::/48"}]}`
+// red is the specification of a pool of eight addresses of each family, in blocks of four.
+const red = `blockSize: {ipv4: 30, ipv6: 126}, routes: [{dst: 198.51.100.0/24}, {dst: "2001:db8:1::/48"}],
+	ipv4: {ranges: [{subnet: 192.0.2.0/24, start: 192.0.2.8, end: 192.0.2.15, gateway: 192.0.2.1}]},
+	ipv6: {ranges: [{subnet: "2001:db8::/64", start: "2001:db8::8", end: "2001:db8::f", gateway: "2001:db8::1"}]}`
 
 // The blocks of red, for two nodes.
 var (
@@ -37,12 +36,9 @@ var (
 func onRed(more string) e2etest.Keys { return e2etest.IPAMKeys(`"pool": "red"` + more) }
 
 // own writes a pool and the node's blocks of it to the host's ledger, as the agent does.
-func own(t *testing.T, h *lab.Host, document string, blocks ...string) {
+func own(t *testing.T, h *lab.Host, spec string, blocks ...string) {
 	t.Helper()
-	p, err := datastore.LoadPool([]byte(document))
-	if err != nil {
-		t.Fatal(err)
-	}
+	p := datastoretest.Pool("red", spec)
 	p.UID = redUID
 	loaded, err := p.IPAM()
 	if err != nil {

@@ -28,7 +28,7 @@ func nodeOf(m *e2etest.Node, a netip.Addr) (node datastore.NodeID, err error) {
 func TestClusterRemovedByMistake(t *testing.T) {
 	t.Parallel()
 	c := e2etest.NewCluster(t, 2)
-	c.Create("pool", e2etest.ClusterPool)
+	c.Apply(e2etest.ClusterPool)
 	h1, h2 := c.Nodes[0], c.Nodes[1]
 	a := e2etest.Attach(t, h2.Host, "runs", h2.FromPool("tenants", nil))
 	keeps := func() {

@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/underlay-cni/underlay/e2e/e2etest"
+	"github.com/underlay-cni/underlay/e2e/lab"
 )
 
 // TestStickyQuota: sticky owners get their addresses on another host even if these use up
@@ -17,7 +18,8 @@ func TestStickyQuota(t *testing.T) {
 	const pods = 4
 	c := e2etest.NewCluster(t, 2)
 	h1, h2 := c.Nodes[0], c.Nodes[1]
-	c.Create("pool", `{"name": "red", "tenant": "red", "mode": "flat", "quota": 4, "sticky": "required", "ranges": [[{"subnet": "198.51.100.0/28"}]]}`)
+	c.Apply(lab.Pool("red", `tenant: red, sticky: Required, quota: {total: 4},
+		ipv4: {ranges: [{subnet: 198.51.100.0/28, gateway: 198.51.100.1}]}`))
 	start := func(m *e2etest.Node, pod int) *e2etest.Attachment {
 		t.Helper()
 		a := &e2etest.Attachment{T: t, CNI: m.CNI(e2etest.Ours), Conf: m.FromPool("red", nil)}
@@ -45,7 +47,7 @@ func TestStickyQuota(t *testing.T) {
 func TestClusterSticky(t *testing.T) {
 	t.Parallel()
 	c := e2etest.NewCluster(t, 2)
-	c.Create("pool", e2etest.ClusterPool)
+	c.Apply(e2etest.ClusterPool)
 	h := c.Nodes[1]
 	start := func(container, pod string) *e2etest.Attachment {
 		t.Helper()
@@ -59,7 +61,9 @@ func TestClusterSticky(t *testing.T) {
 		}
 	}
 	// Containers that are not pods keep their addresses over a boot, also in a pool that is not sticky.
-	c.Create("pool", `{"name": "lan", "mode": "flat", "ranges": [[{"subnet": "198.51.100.0/24"}], [{"subnet": "2001:db8:1::/64"}]]}`)
+	c.Apply(lab.Pool("lan", `
+		ipv4: {ranges: [{subnet: 198.51.100.0/24, gateway: 198.51.100.1}]},
+		ipv6: {ranges: [{subnet: "2001:db8:1::/64", gateway: "2001:db8:1::1"}]}`))
 	boxes := []*e2etest.Attachment{e2etest.Attach(t, h.Host, "box1", h.FromPool("lan", nil)), e2etest.Attach(t, h.Host, "box2", h.FromPool("lan", nil))}
 	first.Del()
 	if db := start("db1", "db"); slices.Equal(db.Addrs, first.Addrs) {

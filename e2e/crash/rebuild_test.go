@@ -100,8 +100,10 @@ func TestLostLedgerOfGuard(t *testing.T) {
 func TestLostLedgerOfRouted(t *testing.T) {
 	t.Parallel()
 	c := e2etest.NewCluster(t, 2)
-	c.Create("pool", `{"name": "forgotten", "mode": "routed", "ranges": [[{"subnet": "10.5.0.0/16"}], [{"subnet": "fd00:5::/64"}]]}`)
-	c.Create("network", `{"name": "forgotten", "pool": "forgotten", "type": "vxlan", "vni": 5}`)
+	c.Apply(lab.Pool("forgotten", `mode: Routed,
+		ipv4: {ranges: [{subnet: 10.5.0.0/16}]},
+		ipv6: {ranges: [{subnet: "fd00:5::/64"}]}`),
+		lab.Network("forgotten", "type: VXLAN, ipam: {pool: forgotten}, vxlan: {vni: 5}"))
 	h := c.Nodes[0]
 	a := e2etest.Attach(t, h.Host, "a", e2etest.Chain(t, "forgotten",
 		e2etest.Keys{"type": "hostgw", "ipMasq": true, "ipam": e2etest.Keys{"type": "underlay", "pool": "forgotten"}}, e2etest.Keys{"type": "vxlan", "mode": "routed"}))

@@ -22,9 +22,9 @@ import (
 const datastoreAt = "192.0.2.1:2379"
 
 // lanPool is the pool of the macvlan containers.
-const lanPool = `{"name": "lan", "mode": "flat", "ranges": [
-	[{"subnet": "192.0.2.0/24", "rangeStart": "192.0.2.100", "rangeEnd": "192.0.2.199"}],
-	[{"subnet": "2001:db8::/64", "rangeStart": "2001:db8::100", "rangeEnd": "2001:db8::1ff"}]]}`
+var lanPool = lab.Pool("lan", `
+	ipv4: {ranges: [{subnet: 192.0.2.0/24, start: 192.0.2.100, end: 192.0.2.199}]},
+	ipv6: {ranges: [{subnet: "2001:db8::/64", start: "2001:db8::100", end: "2001:db8::1ff"}]}`)
 
 // configOf returns the path of the agent's configuration on a host.
 func configOf(h *lab.Host) string { return filepath.Join(filepath.Dir(h.DataDir), "underlayd.json") }
@@ -148,16 +148,12 @@ func (d *demo) killAgents() (err error) {
 
 // createPool creates the pool of the macvlan containers.
 func (d *demo) createPool(ctx context.Context) error {
-	return d.create(ctx, "pool", lanPool)
+	return d.apply(ctx, lanPool)
 }
 
-// create creates an object in the datastore, as an administrator does.
-func (d *demo) create(ctx context.Context, noun, object string) error {
-	file := filepath.Join(filepath.Dir(d.hosts[0].DataDir), noun+".json")
-	if err := os.WriteFile(file, []byte(object), 0o600); err != nil {
-		return err
-	}
-	_, err := d.hosts[0].Exec(ctx, d.underlayctl(d.hosts[0], noun, "create", file)...)
+// apply creates objects in the datastore, as an administrator does.
+func (d *demo) apply(ctx context.Context, manifests ...string) error {
+	_, err := d.hosts[0].Apply(ctx, d.underlayctl(d.hosts[0]), manifests...)
 	return err
 }
 

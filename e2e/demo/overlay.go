@@ -14,10 +14,11 @@ import (
 )
 
 // The pool and the network of containers on hosts in different subnets.
-const (
-	widePool = `{"name": "wide", "mode": "routed",
-	"ranges": [[{"subnet": "10.6.0.0/16"}], [{"subnet": "fd00:6::/64"}]]}`
-	wideNetwork = `{"name": "wide", "pool": "wide", "type": "vxlan", "vni": 6, "directRouting": true}`
+var (
+	widePool = lab.Pool("wide", `mode: Routed,
+		ipv4: {ranges: [{subnet: 10.6.0.0/16}]},
+		ipv6: {ranges: [{subnet: "fd00:6::/64"}]}`)
+	wideNetwork = lab.Network("wide", "type: VXLAN, ipam: {pool: wide}, vxlan: {vni: 6, directRouting: true}")
 )
 
 // wideConf is the configuration of that network, the same on all hosts.

@@ -5,14 +5,17 @@ import (
 	"fmt"
 	"strings"
 	"time"
+
+	"github.com/underlay-cni/underlay/e2e/lab"
 )
 
 // The pool and the network of routed containers. Each host holds blocks of the pool, to
 // which the others have routes.
-const (
-	podPool = `{"name": "pods", "mode": "routed",
-	"ranges": [[{"subnet": "10.5.0.0/16"}], [{"subnet": "fd00:5::/64"}]]}`
-	podNetwork = `{"name": "pods", "pool": "pods", "type": "hostgw"}`
+var (
+	podPool = lab.Pool("pods", `mode: Routed,
+		ipv4: {ranges: [{subnet: 10.5.0.0/16}]},
+		ipv6: {ranges: [{subnet: "fd00:5::/64"}]}`)
+	podNetwork = lab.Network("pods", "type: HostGW, ipam: {pool: pods}")
 )
 
 // podConf is the configuration of that network, the same on all hosts.
@@ -27,10 +30,7 @@ func (d *demo) routePods(ctx context.Context) (err error) {
 // spread creates a pool, a network that uses it, and a container on each host. The
 // containers' names begin with name.
 func (d *demo) spread(ctx context.Context, title, pool, network, conf, name string) (all []station, err error) {
-	if err := d.create(ctx, "pool", pool); err != nil {
-		return nil, err
-	}
-	if err := d.create(ctx, "network", network); err != nil {
+	if err := d.apply(ctx, pool, network); err != nil {
 		return nil, err
 	}
 	d.title("%s", title)

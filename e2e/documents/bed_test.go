@@ -68,13 +68,13 @@ func (b *bed) join() {
 		systemctl start underlayd`)
 }
 
-// pods creates a pool and a network, and attaches a container to it on each machine.
+// pods creates a pool and a network of a type, and attaches a container to it on each machine.
 func (b *bed) pods(networkType string) {
 	b.t.Helper()
-	b.h1.do(`underlayctl pool create pods --subnet 10.5.0.0/16 --mode routed
-		echo '{"name": "pods", "pool": "pods", ` + networkType + `}' | underlayctl network create -`)
+	b.h1.do("underlayctl pool create pods --subnet 10.5.0.0/16 --mode Routed\necho '" +
+		lab.Network("pods", "ipam: {pool: pods}, "+networkType) + "' | underlayctl apply -f -")
 	chain := `{"type": "hostgw", "ipam": {"type": "underlay", "pool": "pods"}}`
-	if strings.Contains(networkType, "vxlan") {
+	if strings.Contains(networkType, "VXLAN") {
 		chain += `, {"type": "vxlan", "mode": "routed"}`
 	}
 	for _, m := range []*machine{b.h1, b.h2} {

@@ -26,7 +26,7 @@ var causes = map[string]func(*bed) (remedied func()){
 	},
 	"The datastore is unreachable": func(b *bed) func() {
 		b.cluster()
-		b.h1.do("underlayctl pool create lan --subnet 192.0.2.0/24 --range-start 192.0.2.100")
+		b.h1.do("underlayctl pool create lan --subnet 192.0.2.0/24 --start 192.0.2.100")
 		b.h2.do(`underlayctl generate containerd lan --master eth1 --pool lan 2>&1 >/etc/cni/net.d/10-lan.conflist
 			ip netns add try; cnitool add lan /run/netns/try; cnitool del lan /run/netns/try
 			timeout 20 sh -c 'until grep -q "192.0.2.[0-9]*/32" /var/lib/underlay/node.json; do sleep 0.1; done'
@@ -74,18 +74,18 @@ var causes = map[string]func(*bed) (remedied func()){
 	},
 	"Peers are unreachable": func(b *bed) func() {
 		b.cluster()
-		b.pods(`"type": "hostgw"`)
+		b.pods("type: HostGW")
 		b.separate()
 		return nil
 	},
 	"Packets do not arrive": func(b *bed) func() {
 		b.cluster()
-		b.pods(`"type": "hostgw"`)
+		b.pods("type: HostGW")
 		return nil
 	},
 	"Docker or a firewall drops forwarded packets": func(b *bed) func() {
 		b.cluster()
-		b.pods(`"type": "hostgw"`)
+		b.pods("type: HostGW")
 		b.h1.do("iptables-nft -P FORWARD DROP")
 		if b.meet() {
 			b.t.Error("packets pass a policy that drops them")
@@ -94,7 +94,7 @@ var causes = map[string]func(*bed) (remedied func()){
 	},
 	"rp_filter drops packets of VXLAN networks": func(b *bed) func() {
 		b.cluster()
-		b.pods(`"type": "vxlan", "vni": 1`)
+		b.pods("type: VXLAN, vxlan: {vni: 1}")
 		b.h1.do("sysctl -qw net.ipv4.conf.all.rp_filter=1")
 		const ask = "ip netns exec try ping -c 1 192.0.2.11 -w "
 		if _, err := b.h2.run(ask + "2"); err == nil {
@@ -114,7 +114,7 @@ var causes = map[string]func(*bed) (remedied func()){
 	},
 	"Big packets get lost": func(b *bed) func() {
 		b.cluster()
-		b.pods(`"type": "vxlan", "vni": 1`)
+		b.pods("type: VXLAN, vxlan: {vni: 1}")
 		return nil
 	},
 }

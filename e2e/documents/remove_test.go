@@ -18,7 +18,7 @@ func TestRemoved(t *testing.T) {
 			b := newBed(t)
 			b.h1.install()
 			b.cluster()
-			b.pods(`"type": "vxlan", "vni": 1`)
+			b.pods("type: VXLAN, vxlan: {vni: 1}")
 			b.h1.do("mkdir -p /run/systemd/system; sh conf/packaging/debian/prerm upgrade 2.0")
 			kept := func() string {
 				return b.h1.do(`ip -o link show type vxlan; ip route show proto 141; nft list tables | grep -w underlay || true`)

@@ -128,7 +128,7 @@ func TestRestore(t *testing.T) {
 	b := newBed(t)
 	b.h1.install()
 	b.cluster()
-	b.pods(`"type": "hostgw"`)
+	b.pods("type: HostGW")
 	guide := slices.DeleteFunc(blocks(t, name), func(k block) bool { return k.section != "Backups" })
 	if len(guide) != 2 {
 		t.Fatalf("the guide has %d blocks about backups, want the backup and the restore", len(guide))

@@ -60,7 +60,7 @@ var documents = map[string]story{
 		b.h1.do(`underlayctl generate containerd lan --master eth1 --subnet 192.0.2.0/24 --range-start 192.0.2.150 2>&1 >/etc/cni/net.d/10-lan.conflist`)
 		b.attaches("lan") // leaves 192.0.2.150 in cooldown
 	}, before: map[string]func(*bed){
-		"underlayctl pool create conf/examples/cluster/pool.json   # or: pool create NAME --subnet ...": (*bed).cluster,
+		"underlayctl apply -f conf/examples/cluster/pool.yaml   # or: underlayctl pool create NAME --subnet ...": (*bed).cluster,
 		"underlayctl pool list\nunderlayctl block list": func(b *bed) {
 			b.attaches("shop")
 			b.attaches("front")
@@ -90,7 +90,7 @@ var documents = map[string]story{
 		},
 		"systemctl restart underlayd": func(b *bed) {
 			b.bgpRouter()
-			b.h1.do(`birdc down; sed -i 's/^{/{"bgp": {"as": 65101}, /' /etc/underlay/underlayd.json`)
+			b.h1.do(`birdc down; sed -i 's/^{/{"bgp": {"localASN": 65101}, /' /etc/underlay/underlayd.json`)
 		},
 		"# underlayctl bgp": func(b *bed) {
 			b.within("the router has both blocks", func() bool { return strings.Contains(b.h1.do("underlayctl bgp -o json"), `"announced": 2`) })

@@ -1,7 +1,6 @@
 package e2etest
 
 import (
-	"encoding/json"
 	"fmt"
 	"net/netip"
 	"os"
@@ -85,37 +84,29 @@ func LastLines(b []byte, n int) string {
 	return strings.Join(lines[max(0, len(lines)-n):], "\n")
 }
 
-// Create creates a pool or network from a document, with underlayctl on the first host,
-// and waits until all nodes know the pool.
-func (c *Cluster) Create(kind, document string) {
+// Apply creates or changes objects, with underlayctl on the first host, and waits until all nodes know the pools among
+// them. lab.Pool and lab.Network return manifests.
+func (c *Cluster) Apply(manifests ...string) {
 	c.T.Helper()
-	c.Write(kind, "create", document)
-	if kind != "pool" {
-		return
-	}
-	var pool struct{ Name string }
-	if err := json.Unmarshal([]byte(document), &pool); err != nil {
+	out, err := c.Nodes[0].TryApply(manifests...)
+	if err != nil {
 		c.T.Fatal(err)
 	}
-	for _, m := range c.Nodes {
-		Within(c.T, func() error {
-			_, err := LedgerOf(m.Host).ClusterPool(c.T.Context(), pool.Name)
-			return err
-		})
+	for _, word := range strings.Fields(out) {
+		pool, ok := strings.CutPrefix(word, "ippool/")
+		if !ok {
+			continue
+		}
+		for _, m := range c.Nodes {
+			Within(c.T, func() error {
+				_, err := LedgerOf(m.Host).ClusterPool(c.T.Context(), pool)
+				return err
+			})
+		}
 	}
-}
-
-// Write runs `underlayctl KIND VERB FILE` on the first host, with the document in the file.
-func (c *Cluster) Write(kind, verb, document string) {
-	c.T.Helper()
-	file := filepath.Join(c.T.TempDir(), kind+".json")
-	if err := os.WriteFile(file, []byte(document), 0o600); err != nil {
-		c.T.Fatal(err)
-	}
-	c.Nodes[0].Ctl(kind, verb, file)
 }
 
 // ClusterPool is the flat pool "tenants" in the subnets of the hosts.
-const ClusterPool = `{"name": "tenants", "mode": "flat", "sticky": "preferred", "ranges": [
-	[{"subnet": "192.0.2.0/24", "rangeStart": "192.0.2.100", "rangeEnd": "192.0.2.199"}],
-	[{"subnet": "2001:db8::/64", "rangeStart": "2001:db8::100", "rangeEnd": "2001:db8::1ff"}]]}`
+var ClusterPool = lab.Pool("tenants", `sticky: Preferred,
+	ipv4: {ranges: [{subnet: 192.0.2.0/24, start: 192.0.2.100, end: 192.0.2.199, gateway: 192.0.2.1}]},
+	ipv6: {ranges: [{subnet: "2001:db8::/64", start: "2001:db8::100", end: "2001:db8::1ff", gateway: "2001:db8::1"}]}`)

@@ -7,21 +7,23 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/underlay-cni/underlay/e2e/lab"
 )
 
 // PodPool is the routed pool "pods", and PodNetwork the network of the type hostgw that uses it.
-const (
-	PodPool = `{"name": "pods", "mode": "routed",
-		"ranges": [[{"subnet": "10.5.0.0/16"}], [{"subnet": "fd00:5::/64"}]]}`
-	PodNetwork = `{"name": "pods", "pool": "pods", "type": "hostgw"}`
+var (
+	PodPool = lab.Pool("pods", `mode: Routed,
+		ipv4: {ranges: [{subnet: 10.5.0.0/16}]},
+		ipv6: {ranges: [{subnet: "fd00:5::/64"}]}`)
+	PodNetwork = lab.Network("pods", "type: HostGW, ipam: {pool: pods}")
 )
 
 // NewHostgwCluster is a cluster with a routed network.
 func NewHostgwCluster(t *testing.T, hosts int) *Cluster {
 	t.Helper()
 	c := NewCluster(t, hosts)
-	c.Create("pool", PodPool)
-	c.Create("network", PodNetwork)
+	c.Apply(PodPool, PodNetwork)
 	return c
 }
 

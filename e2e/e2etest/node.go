@@ -122,6 +122,11 @@ func (m *Node) TryCtl(args ...string) (string, error) {
 	return m.Exec(m.T.Context(), append([]string{filepath.Join(Ours, "underlayctl"), "--config", m.ConfFile}, args...)...)
 }
 
+// TryApply runs `underlayctl apply` on the host, once for all manifests.
+func (m *Node) TryApply(manifests ...string) (string, error) {
+	return m.Apply(m.T.Context(), []string{filepath.Join(Ours, "underlayctl"), "--config", m.ConfFile}, manifests...)
+}
+
 // Ctl is TryCtl for commands that must succeed.
 func (m *Node) Ctl(args ...string) string {
 	m.T.Helper()

@@ -58,7 +58,7 @@ func WriteNetworks(t *testing.T, h *lab.Host, networks map[string]ipam.NetworkSt
 }
 
 // OverlayNetwork is a network of the type vxlan for PodPool.
-const OverlayNetwork = `{"name": "pods", "pool": "pods", "type": "vxlan", "vni": 7, "directRouting": true}`
+var OverlayNetwork = lab.Network("pods", "type: VXLAN, ipam: {pool: pods}, vxlan: {vni: 7, directRouting: true}")
 
 // NewOverlayCluster is a cluster whose last hosts, as many as far says, are on another L2
 // network behind a router.
@@ -78,8 +78,7 @@ func NewOverlayCluster(t *testing.T, hosts, far int, network string) *Cluster {
 			m.MoveToSwitch(false)
 		}
 	})
-	c.Create("pool", PodPool)
-	c.Create("network", network)
+	c.Apply(PodPool, network)
 	return c
 }
 
@@ -143,11 +142,13 @@ func (m *Node) WaitPeerStates(want map[string]string) {
 }
 
 // The pools of two tenants with the same subnets.
-const (
-	RedPool = `{"name": "red", "tenant": "red", "mode": "flat",
-		"ranges": [[{"subnet": "10.9.0.0/24"}], [{"subnet": "fd00:9::/64"}]]}`
-	BluePool = `{"name": "blue", "tenant": "blue", "mode": "flat",
-		"ranges": [[{"subnet": "10.9.0.0/24"}], [{"subnet": "fd00:9::/64"}]]}`
+var (
+	RedPool = lab.Pool("red", `tenant: red,
+		ipv4: {ranges: [{subnet: 10.9.0.0/24, gateway: 10.9.0.1}]},
+		ipv6: {ranges: [{subnet: "fd00:9::/64", gateway: "fd00:9::1"}]}`)
+	BluePool = lab.Pool("blue", `tenant: blue,
+		ipv4: {ranges: [{subnet: 10.9.0.0/24, gateway: 10.9.0.1}]},
+		ipv6: {ranges: [{subnet: "fd00:9::/64", gateway: "fd00:9::1"}]}`)
 )
 
 // InSegment attaches a container to a tenant's segment, with an address of the tenant's

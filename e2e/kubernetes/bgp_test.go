@@ -15,8 +15,8 @@ kind: BGPConfiguration
 metadata: {name: rack1}
 spec:
   nodeSelector: {matchLabels: {rack: "1"}}
-  as: 65101
-  routers: [{gateway: true, passwordFile: rack1}]
+  localASN: 65101
+  peers: [{gateway: true, passwordFile: rack1}]
   gracefulRestart: %s
 `
 
@@ -31,7 +31,7 @@ func TestBGP(t *testing.T) {
 	c.run(c.cp, "/usr/sbin/bird", "-f", "-c", file("bird.conf"), "-s", file("bird.ctl"), "-P", file("bird.pid"))
 
 	c.install("primaryNetwork=pods")
-	c.apply(fmt.Sprintf(primaryNetwork, "{mode: routed, ranges: [[{subnet: 10.71.0.0/16}], [{subnet: \"fd00:71::/64\"}]]}", "{type: hostgw, pool: pods, viaRouters: true}"))
+	c.apply(fmt.Sprintf(primaryNetwork, "{mode: Routed, ipv4: {ranges: [{subnet: 10.71.0.0/16}]}, ipv6: {ranges: [{subnet: \"fd00:71::/64\"}]}}", "{type: HostGW, ipam: {pool: pods}, hostgw: {viaRouters: true}}"))
 	c.kubectl("rollout", "status", "deployment/server", "--timeout=180s")
 	c.kubectl("create", "secret", "generic", "underlayd", "--namespace=underlay", "--from-literal=rack1=secret")
 	c.apply(fmt.Sprintf(bgpConfiguration, "2m"))
@@ -57,9 +57,9 @@ func TestBGP(t *testing.T) {
 		t.Errorf("underlayctl bgp:\n%s", out)
 	}
 
-	// An invalid change has no effect.
-	c.apply(fmt.Sprintf(bgpConfiguration, "2m\n  communities: ['1:99999']"))
-	c.event("BGPConfiguration/rack1", "Invalid", `bgp.communities[0]: "1:99999" is not a community`)
+	// A change that the node cannot use has no effect.
+	c.apply(strings.Replace(fmt.Sprintf(bgpConfiguration, "2m"), "passwordFile: rack1", "passwordFile: missing", 1))
+	c.event("BGPConfiguration/rack1", "Invalid", "peers[0].passwordFile")
 	if out := routes(); !strings.Contains(out, "via 192.0.2.11 ") {
 		t.Errorf("the route to n1 is gone:\n%s", out)
 	}

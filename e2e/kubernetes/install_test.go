@@ -218,7 +218,7 @@ func TestUninstall(t *testing.T) {
 	})
 	c.reach(pods)
 	c.kubectl("delete", "deployment", "web", "--cascade=foreground", "--timeout=180s")
-	c.script(commands(t, "conf/docs/operations/kubernetes.md", "The commands of steps 3 and 4, of which the last one removes the annotations of the nodes:", "sh"))
+	c.script(commands(t, "conf/docs/operations/kubernetes.md", "The commands of steps 3 and 4:", "sh"))
 	if out := c.kubectl("get", "nodes", "-o", "jsonpath={.items[*].metadata.annotations}"); strings.Contains(out, "underlay") {
 		t.Errorf("the Nodes still have the annotations %s", out)
 	}
@@ -313,12 +313,12 @@ func TestPoolAnnotation(t *testing.T) {
 	c.apply(`apiVersion: underlay-cni.github.io/v1alpha1
 kind: IPPool
 metadata: {name: db}
-spec: {mode: flat, ranges: [[{subnet: 192.0.2.0/24, rangeStart: 192.0.2.50, rangeEnd: 192.0.2.59}]]}
+spec: {namespaceSelector: {}, ipv4: {ranges: [{subnet: 192.0.2.0/24, start: 192.0.2.50, end: 192.0.2.59}]}}
 ---
 apiVersion: underlay-cni.github.io/v1alpha1
 kind: IPPool
 metadata: {name: web}
-spec: {mode: flat, ranges: [[{subnet: 192.0.2.0/24, rangeStart: 192.0.2.60, rangeEnd: 192.0.2.69}]]}
+spec: {namespaceSelector: {}, ipv4: {ranges: [{subnet: 192.0.2.0/24, start: 192.0.2.60, end: 192.0.2.69}]}}
 `)
 	c.kubectl("wait", "--for=condition=Ready", "ippool/db", "ippool/web", "--timeout=30s")
 	annotated := func(name, pool string) string {
@@ -337,7 +337,7 @@ spec: {mode: flat, ranges: [[{subnet: 192.0.2.0/24, rangeStart: 192.0.2.60, rang
 	name := strings.Fields(c.kubectl("get", "pods", "-l", "app=unknown", "-o", "jsonpath={.items[*].metadata.name}"))[0]
 	c.event("Pod/"+name, "FailedCreatePodSandBox", `annotation underlay-cni.github.io/pool of pod default/`+name+`: there is no pool "none"`)
 
-	c.kubectl("patch", "ippool", "web", "--type=merge", `--patch={"spec": {"namespaces": ["shop"]}}`)
+	c.kubectl("patch", "ippool", "web", "--type=merge", `--patch={"spec": {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "shop"}}}}`)
 	c.apply("apiVersion: v1\nkind: Pod\nmetadata: {name: refused, annotations: {k8s.v1.cni.cncf.io/networks: lan}}\nspec: {containers: [{name: c, image: 'registry.test/busybox:1', command: [/bin/busybox, sleep, infinity]}]}")
 	c.event("Pod/refused", "FailedCreatePodSandBox", `pool "web" is not allowed in the namespace`)
 

@@ -44,7 +44,7 @@ func TestRights(t *testing.T) {
 		return strings.TrimSpace(c.kubectl("create", "token", "underlayd", "-n", "underlay", "--bound-object-kind=Pod", "--bound-object-name="+pod))
 	}
 	block := func(node string) string { // that a pod uses
-		return "ipblock/" + strings.Fields(c.kubectl("get", "ipblocks", "-l", "underlay-cni.github.io/node="+node, "-o", "jsonpath={.items[?(@.spec.inUse==true)].metadata.name}"))[0]
+		return "ipblock/" + strings.Fields(c.kubectl("get", "ipblocks", "--field-selector=spec.node="+node, "-o", "jsonpath={.items[?(@.spec.inUse==true)].metadata.name}"))[0]
 	}
 	own, other := block("n1"), block("n2")
 	token := agent("n1")
@@ -54,29 +54,39 @@ func TestRights(t *testing.T) {
 	}
 	const owner, missing = `{"spec": {"owner": "default/x"}}`, `{"metadata": {"ownerReferences": [{"apiVersion": "v1", "kind": "Node", "name": "none", "uid": "1"}]}}`
 	lease := append(patch("lease/node.n2", `{"spec": {"holderIdentity": "me"}}`), "-n", "underlay")
-	const ofStatus = "--subresource=status"
+	const ofStatus, objects = "--subresource=status", "may write only the NodeEndpoint and the NodeState of its own node"
 	node := func(name string) []string { return []string{"annotate", "node", name, "underlay-cni.github.io/x=y"} }
 	for _, tt := range []struct {
 		args    []string
 		refused string // "" if it is permitted
 	}{
 		{patch(own, owner), ""},
-		{patch(other, `{"spec": {"releaseRequestedAt": "2026-01-01T00:00:00Z"}}`), ""},
+		{patch(other, `{"spec": {"releaseRequestedAt": "2026-01-01T00:00:00.000000Z"}}`), ""},
 		{patch(other, owner), "may change only the blocks of its own node"},
 		{patch(other, `{"metadata": {"finalizers": null}}`), "may change only the blocks of its own node"},
 		{patch(other, `{"metadata": {"labels": null}}`), "may change only the blocks of its own node"},
+		{patch(other, `{"spec": {"pool": "other"}}`), "may change only the blocks of its own node"},
 		{patch(other, missing), "may change only the blocks of its own node"},
 		{[]string{"delete", other}, "may change only the blocks of its own node"},
+		{patch("nodeendpoint/n1", `{"spec": {"hostname": "x"}}`), ""},
+		{patch("nodeendpoint/n2", `{"spec": {"hostname": "x"}}`), objects},
+		{patch("nodeendpoint/n1", missing), objects},
+		{patch("nodeendpoint/n1", `{"metadata": {"ownerReferences": null}}`), objects},
+		{patch("nodestate/n1", `{"metadata": {"finalizers": ["example.com/stay"]}}`), objects},
+		{patch("nodestate/n2", `{"spec": {"epoch": 0}}`), objects},
+		{append(patch("nodestate/n1", `{"status": {"conditions": []}}`), ofStatus), ""},
+		{append(patch("nodestate/n2", `{"status": {"conditions": []}}`), ofStatus), objects},
+		{[]string{"delete", "nodeendpoint/n2"}, "cannot delete resource"},
 		{lease, "may change only the Lease of its own node"},
-		{node("n1"), ""},
-		{node("n2"), "may change only the annotations and the status of its own Node"},
+		{node("n1"), "may change only the status of its own Node"},
+		{node("n2"), "may change only the status of its own Node"},
 		{append(patch("node/n1", `{"status": {"phase": "Running"}}`), ofStatus), ""},
-		{append(patch("node/n2", `{"status": {"phase": "Running"}}`), ofStatus), "may change only the annotations and the status of its own Node"},
-		{patch("node/n1", `{"metadata": {"labels": {"x": "y"}}}`), "may change only the annotations and the status of its own Node"},
-		{patch("node/n1", `{"spec": {"unschedulable": true}}`), "may change only the annotations and the status of its own Node"},
-		{patch("node/n1", `{"spec": {"taints": [{"key": "x", "effect": "NoSchedule"}]}}`), "may change only the annotations and the status of its own Node"},
-		{patch("node/n1", missing), "may change only the annotations and the status of its own Node"},
-		{patch("ippool/lan", `{"spec": {"sticky": "required"}}`), "cannot patch resource"},
+		{append(patch("node/n2", `{"status": {"phase": "Running"}}`), ofStatus), "may change only the status of its own Node"},
+		{patch("node/n1", `{"metadata": {"labels": {"x": "y"}}}`), "may change only the status of its own Node"},
+		{patch("node/n1", `{"spec": {"unschedulable": true}}`), "may change only the status of its own Node"},
+		{patch("node/n1", `{"spec": {"taints": [{"key": "x", "effect": "NoSchedule"}]}}`), "may change only the status of its own Node"},
+		{patch("node/n1", missing), "may change only the status of its own Node"},
+		{patch("ippool/lan", `{"spec": {"sticky": "Required"}}`), "cannot patch resource"},
 		{[]string{"delete", "network", "lan"}, "cannot delete resource"},
 		{[]string{"get", "secrets", "-A"}, "cannot list resource"},
 	} {
@@ -157,7 +167,7 @@ func TestForceDelete(t *testing.T) {
 	c := newCluster(t)
 	c.install()
 	c.createNetwork()
-	c.kubectl("patch", "ippool", "lan", "--type=merge", `--patch={"spec": {"sticky": "preferred"}}`)
+	c.kubectl("patch", "ippool", "lan", "--type=merge", `--patch={"spec": {"sticky": "Preferred"}}`)
 	set := strings.Replace(statefulSet, "terminationGracePeriodSeconds: 0", "terminationGracePeriodSeconds: 5\n      nodeSelector: {kubernetes.io/hostname: n1}", 1)
 	c.apply(set)
 	uid := func() string { return c.kubectl("get", "pod", "db-0", "-o", "jsonpath={.metadata.uid}") }
@@ -179,7 +189,7 @@ func TestNodeOff(t *testing.T) {
 	c := newCluster(t)
 	c.install()
 	c.createNetwork()
-	c.kubectl("patch", "ippool", "lan", "--type=merge", `--patch={"spec": {"sticky": "required"}}`)
+	c.kubectl("patch", "ippool", "lan", "--type=merge", `--patch={"spec": {"sticky": "Required"}}`)
 	c.apply(statefulSet)
 	before := make(map[string]pod)
 	for _, p := range c.running("app=db", 2) {

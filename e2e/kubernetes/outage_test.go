@@ -103,7 +103,8 @@ func TestResourcesDeleted(t *testing.T) {
 	c.createNetwork()
 	c.apply(deployment("web", 6))
 	before := c.running("app=web", 6)
-	resources := []string{"crd/ippools.underlay-cni.github.io", "crd/networks.underlay-cni.github.io", "crd/ipblocks.underlay-cni.github.io"}
+	resources := []string{"crd/ippools.underlay-cni.github.io", "crd/networks.underlay-cni.github.io", "crd/ipblocks.underlay-cni.github.io",
+		"crd/nodeendpoints.underlay-cni.github.io", "crd/nodestates.underlay-cni.github.io"}
 	c.kubectl(append([]string{"delete", "--wait=false"}, resources...)...)
 	c.eventually("the custom resources are gone", func() error {
 		for _, kind := range []string{"ippools.underlay-cni.github.io", "ipblocks.underlay-cni.github.io"} { // as in conf/docs/operations/maintenance.md

@@ -32,22 +32,22 @@ import (
 const policyNetworks = `apiVersion: underlay-cni.github.io/v1alpha1
 kind: IPPool
 metadata: {name: pods}
-spec: {mode: routed, ranges: [[{subnet: 10.71.0.0/16}], [{subnet: "fd00:71::/64"}]]}
+spec: {mode: Routed, ipv4: {ranges: [{subnet: 10.71.0.0/16}]}, ipv6: {ranges: [{subnet: "fd00:71::/64"}]}}
 ---
 apiVersion: underlay-cni.github.io/v1alpha1
 kind: Network
 metadata: {name: pods}
-spec: {type: hostgw, pool: pods, guard: true}
+spec: {type: HostGW, ipam: {pool: pods}, guard: {}}
 ---
 apiVersion: underlay-cni.github.io/v1alpha1
 kind: IPPool
 metadata: {name: lan}
-spec: {mode: flat, ranges: [[{subnet: 198.51.100.0/24}], [{subnet: "2001:db8:51::/64"}]]}
+spec: {ipv4: {ranges: [{subnet: 198.51.100.0/24, gateway: 198.51.100.1}]}, ipv6: {ranges: [{subnet: "2001:db8:51::/64", gateway: "2001:db8:51::1"}]}}
 ---
 apiVersion: underlay-cni.github.io/v1alpha1
 kind: Network
 metadata: {name: lan}
-spec: {type: macvlan, interface: eth1, pool: lan, guard: true, namespaces: ["*"]}
+spec: {type: Macvlan, macvlan: {parent: eth1}, ipam: {pool: lan}, guard: {}, namespaceSelector: {}}
 `
 
 // policyStep is a state of the cluster: Step of the program cyclonus.
@@ -174,7 +174,7 @@ spec: {terminationGracePeriodSeconds: 0, containers: [{name: server, image: "reg
 func TestServicePolicy(t *testing.T) {
 	c := newBareCluster(t)
 	c.install("primaryNetwork=pods")
-	c.apply(fmt.Sprintf(primaryNetwork, "{mode: routed, ranges: [[{subnet: 10.71.0.0/16}]]}", "{type: hostgw, pool: pods, guard: true}"))
+	c.apply(fmt.Sprintf(primaryNetwork, "{mode: Routed, ipv4: {ranges: [{subnet: 10.71.0.0/16}]}}", "{type: HostGW, ipam: {pool: pods}, guard: {}}"))
 	c.checkServicePolicy()
 	c.apply(selfPolicy)
 	c.kubectl("wait", "--for=condition=Ready", "pod/self", "--timeout=60s")

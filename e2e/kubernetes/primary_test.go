@@ -55,12 +55,12 @@ spec: {clusterIP: 10.96.0.10, selector: {app: server}, ports: [{port: 53, protoc
 const probed = `apiVersion: underlay-cni.github.io/v1alpha1
 kind: IPPool
 metadata: {name: lan}
-spec: {mode: flat, ranges: [[{subnet: 192.0.2.0/24, rangeStart: 192.0.2.200, rangeEnd: 192.0.2.210}]]}
+spec: {ipv4: {ranges: [{subnet: 192.0.2.0/24, start: 192.0.2.200, end: 192.0.2.210}]}}
 ---
 apiVersion: underlay-cni.github.io/v1alpha1
 kind: Network
 metadata: {name: lan}
-spec: {type: macvlan, interface: eth1, pool: lan, namespaces: [default]}
+spec: {type: Macvlan, macvlan: {parent: eth1}, ipam: {pool: lan}, namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: default}}}
 ---
 apiVersion: v1
 kind: Pod
@@ -70,13 +70,13 @@ spec: {terminationGracePeriodSeconds: 0, containers: [{name: server, image: "reg
 
 // TestPrimary: underlay is the primary network of pods. Services, DNS, NodePort, hostPort, probes and both address families work.
 func TestPrimary(t *testing.T) {
-	for _, kind := range []string{"hostgw", "vxlan"} {
-		t.Run(kind, func(t *testing.T) {
-			c := testPrimary(t, `{mode: routed, ranges: [[{subnet: 10.71.0.0/16}], [{subnet: "fd00:71::/64"}]]}`, fmt.Sprintf("{type: %s, pool: pods}", kind),
-				fmt.Sprintf(otherPool, "{mode: routed, ranges: [[{subnet: 10.72.0.0/16}]]}", fmt.Sprintf(`apiVersion: underlay-cni.github.io/v1alpha1
+	for _, kind := range []string{"HostGW", "VXLAN"} {
+		t.Run(strings.ToLower(kind), func(t *testing.T) {
+			c := testPrimary(t, `{mode: Routed, ipv4: {ranges: [{subnet: 10.71.0.0/16}]}, ipv6: {ranges: [{subnet: "fd00:71::/64"}]}}`, fmt.Sprintf("{type: %s, ipam: {pool: pods}}", kind),
+				fmt.Sprintf(otherPool, "{namespaceSelector: {}, mode: Routed, ipv4: {ranges: [{subnet: 10.72.0.0/16}]}}", fmt.Sprintf(`apiVersion: underlay-cni.github.io/v1alpha1
 kind: Network
 metadata: {name: more}
-spec: {type: %s, pool: more}
+spec: {type: %s, ipam: {pool: more}}
 ---`, kind)), "10.72.")
 			// The kubelet probes a pod that has another interface on the network of the nodes.
 			c.apply(probed)
@@ -87,13 +87,13 @@ spec: {type: %s, pool: more}
 
 // TestServices: the same works if pods have only an interface on the network of their node, with an address there.
 func TestServices(t *testing.T) {
-	const pool = `{mode: flat, routes: [{dst: 0.0.0.0/0}], ranges: [[{subnet: 192.0.2.0/24, rangeStart: 192.0.2.100, rangeEnd: 192.0.2.199, gateway: 192.0.2.1}],
-  [{subnet: "2001:db8::/64", rangeStart: "2001:db8::1000", rangeEnd: "2001:db8::1fff"}]]}`
-	for _, guard := range []string{"false", "true"} {
-		t.Run("guard "+guard, func(t *testing.T) {
-			c := testPrimary(t, pool, `{type: macvlan, interface: eth1, pool: pods, services: [10.96.0.0/16, "fd00:96::/112"], guard: `+guard+"}",
-				fmt.Sprintf(otherPool, "{mode: flat, routes: [{dst: 0.0.0.0/0}], ranges: [[{subnet: 192.0.2.0/24, rangeStart: 192.0.2.200, rangeEnd: 192.0.2.209, gateway: 192.0.2.1}]]}", ""), "192.0.2.20")
-			if guard == "true" {
+	const pool = `{routes: [{dst: 0.0.0.0/0}], ipv4: {ranges: [{subnet: 192.0.2.0/24, start: 192.0.2.100, end: 192.0.2.199, gateway: 192.0.2.1}]},
+  ipv6: {ranges: [{subnet: "2001:db8::/64", start: "2001:db8::1000", end: "2001:db8::1fff", gateway: "2001:db8::1"}]}}`
+	for _, guard := range []string{"", ", guard: {}"} {
+		t.Run(fmt.Sprint("guard ", guard != ""), func(t *testing.T) {
+			c := testPrimary(t, pool, `{type: Macvlan, macvlan: {parent: eth1, services: [10.96.0.0/16, "fd00:96::/112"]}, ipam: {pool: pods}`+guard+"}",
+				fmt.Sprintf(otherPool, "{namespaceSelector: {}, routes: [{dst: 0.0.0.0/0}], ipv4: {ranges: [{subnet: 192.0.2.0/24, start: 192.0.2.200, end: 192.0.2.209, gateway: 192.0.2.1}]}}", ""), "192.0.2.20")
+			if guard != "" {
 				c.checkServicePolicy()
 			}
 		})

@@ -12,27 +12,27 @@ import (
 const statusObjects = `apiVersion: underlay-cni.github.io/v1alpha1
 kind: IPPool
 metadata: {name: few}
-spec: {mode: flat, sticky: required, ranges: [[{subnet: 192.0.2.0/24, rangeStart: 192.0.2.200, rangeEnd: 192.0.2.201}]]}
+spec: {sticky: Required, ipv4: {ranges: [{subnet: 192.0.2.0/24, start: 192.0.2.200, end: 192.0.2.201}]}}
 ---
 apiVersion: underlay-cni.github.io/v1alpha1
 kind: Network
 metadata: {name: few}
-spec: {type: macvlan, interface: eth1, pool: few, namespaces: [default]}
+spec: {type: Macvlan, macvlan: {parent: eth1}, ipam: {pool: few}, namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: default}}}
 ---
 apiVersion: underlay-cni.github.io/v1alpha1
 kind: IPPool
 metadata: {name: overlaps}
-spec: {mode: flat, ranges: [[{subnet: 192.0.2.0/24, rangeStart: 192.0.2.199, rangeEnd: 192.0.2.199}]]}
+spec: {ipv4: {ranges: [{subnet: 192.0.2.0/24, start: 192.0.2.199, end: 192.0.2.199}]}}
 ---
 apiVersion: underlay-cni.github.io/v1alpha1
 kind: IPPool
 metadata: {name: invalid}
-spec: {mode: flat, ranges: [[{subnet: 192.0.2.0/24, rangeStart: 198.51.100.1}]]}
+spec: {ipv4: {ranges: [{subnet: 192.0.2.0/24, start: 192.0.2.20, end: 192.0.2.10}]}}
 ---
 apiVersion: underlay-cni.github.io/v1alpha1
 kind: Network
 metadata: {name: overlaps}
-spec: {type: macvlan, interface: eth1, pool: overlaps, namespaces: [default]}
+spec: {type: Macvlan, macvlan: {parent: eth1}, ipam: {pool: overlaps}, namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: default}}}
 ---
 apiVersion: k8s.cni.cncf.io/v1
 kind: NetworkAttachmentDefinition
@@ -42,7 +42,7 @@ spec: {config: '{"cniVersion": "1.0.0", "name": "taken", "type": "ptp"}'}
 apiVersion: underlay-cni.github.io/v1alpha1
 kind: Network
 metadata: {name: taken}
-spec: {type: macvlan, interface: eth1, pool: lan, namespaces: [default]}
+spec: {type: Macvlan, macvlan: {parent: eth1}, ipam: {pool: lan}, namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: default}}}
 `
 
 // operatorResource is a resource of the Prometheus operator, with a kind and its plural.
@@ -88,20 +88,20 @@ func TestStatus(t *testing.T) {
 	if out := c.kubectl("get", "--raw", "/metrics"); !strings.Contains(out, `apiserver_flowcontrol_dispatched_requests_total{flow_schema="underlay",priority_level="workload-high"}`) {
 		t.Error("the requests of agents are not those of the FlowSchema")
 	}
-	const segment = `{"apiVersion": "underlay-cni.github.io/v1alpha1", "kind": "Network", "metadata": {"name": "segment"}, "spec": {"type": "segment"}}`
+	const segment = `{"apiVersion": "underlay-cni.github.io/v1alpha1", "kind": "Network", "metadata": {"name": "segment"}, "spec": {"type": "Segment"}}`
 	c.apply(segment)
 	c.kubectl("wait", "--for=condition=Ready", "network/segment", "--timeout=30s")
 	vni := c.kubectl("get", "network/segment", "-o", "jsonpath={.status.vni}")
 	c.script("echo '" + segment + "' | kubectl replace -f -")
 	c.kubectl("wait", "--for=jsonpath={.status.conditions[0].observedGeneration}="+c.kubectl("get", "network/segment", "-o", "jsonpath={.metadata.generation}"), "network/segment", "--timeout=30s")
-	if out := c.kubectl("get", "network/segment", "-o", "jsonpath={.status.vni}{.spec.vni}"); vni == "" || out != vni {
+	if out := c.kubectl("get", "network/segment", "-o", "jsonpath={.status.vni}{.spec.segment.vni}"); vni == "" || out != vni {
 		t.Errorf("a network had the VNI %s, and has %s after it was replaced", vni, out)
 	}
 	c.apply(statusObjects)
 	c.kubectl("wait", "--for=condition=Ready=False", "ippool/overlaps", "ippool/invalid", "network/overlaps", "network/taken", "--timeout=30s")
 	for object, want := range map[string]string{
 		"ippool/overlaps":  `Overlap 192.0.2.199-192.0.2.199 overlaps pool "lan", which is older`,
-		"ippool/invalid":   `Invalid pool.ranges[0][0].rangeStart: 198.51.100.1 is outside 192.0.2.0/24`,
+		"ippool/invalid":   `Invalid spec.ipv4.ranges[0].end: 192.0.2.10 comes before start 192.0.2.20`,
 		"network/overlaps": `PoolNotReady pool "overlaps": 192.0.2`,
 		"network/taken":    `DefinitionFailed NetworkAttachmentDefinition default/taken: exists already`,
 	} {
@@ -117,7 +117,7 @@ func TestStatus(t *testing.T) {
 	c.checkChart()
 	c.apply(strings.ReplaceAll(statefulSet, "networks: lan", "networks: few"))
 	db := c.running("app=db", 2)
-	if out := c.script("kubectl get ipb --no-headers -l underlay-cni.github.io/pool-uid=$(kubectl get ipp few -o jsonpath={.metadata.uid})"); strings.Count(out, "\n") != 2 || !strings.Contains(out, db[0].name) {
+	if out := c.kubectl("get", "ipb", "--no-headers", "-l", "underlay-cni.github.io/pool=few"); strings.Count(out, "\n") != 2 || !strings.Contains(out, db[0].name) {
 		t.Errorf("the blocks of a pool:\n%s", out)
 	}
 	c.event("IPPool/few", "AlmostFull", "0 of 2 addresses are free (blocks of several addresses count as used")
@@ -151,7 +151,7 @@ func (c *cluster) checkChart() {
 	file := filepath.Join(newer, "templates", "crds.yaml")
 	text, err := os.ReadFile(file)
 	c.must(err)
-	c.must(os.WriteFile(file, []byte(strings.Replace(string(text), "                quota:\n", "                color: {type: string}\n                quota:\n", 1)), 0o600))
+	c.must(os.WriteFile(file, []byte(strings.Replace(string(text), "\n              quota:\n", "\n              color: {type: string}\n              quota:\n", 1)), 0o600))
 	_, err = helm("upgrade", "underlay", newer, "--reuse-values")
 	c.must(err)
 	if out := c.kubectl("get", "crd", "ippools.underlay-cni.github.io", "-o", "jsonpath={.spec.versions[0].schema.openAPIV3Schema.properties.spec.properties.color.type}"); out != "string" {

@@ -171,18 +171,19 @@ func (n *Node) Boot(number int) { n.set(n.boot, fmt.Sprintf("boot-%d-of-%s", num
 
 // Ctl runs underlayctl on the node.
 func (n *Node) Ctl(args ...string) (string, error) {
-	argv := append(append([]string{"env"}, n.Env...), filepath.Join(n.bin, "underlayctl"), "--config", n.conf)
-	return n.Exec(context.Background(), append(argv, args...)...)
+	return n.Exec(context.Background(), append(n.underlayctl(), args...)...)
 }
 
-// Create creates a pool or network from a document.
-func (n *Node) Create(kind, document string) error {
-	file := filepath.Join(filepath.Dir(n.conf), kind+".json")
-	if err := os.WriteFile(file, []byte(document), 0o600); err != nil {
-		return err
+func (n *Node) underlayctl() []string {
+	return append(append([]string{"env"}, n.Env...), filepath.Join(n.bin, "underlayctl"), "--config", n.conf)
+}
+
+// Apply creates or changes objects, with underlayctl on the first node.
+func (c *Cluster) Apply(manifests ...string) {
+	c.t.Helper()
+	if _, err := c.Nodes[0].Apply(c.t.Context(), c.Nodes[0].underlayctl(), manifests...); err != nil {
+		c.t.Fatal(err)
 	}
-	_, err := n.Ctl(kind, "create", file)
-	return err
 }
 
 // Ledger opens the node's ledger in the current boot.

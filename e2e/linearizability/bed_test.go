@@ -12,14 +12,17 @@ import (
 const (
 	hosts   = 3
 	members = lab.EtcdMembers
+	// The numbers of addresses of the pools.
+	softSize, strictSize = 44, 16
+)
+
+var (
 	// soft has fewer addresses than all workers together want.
-	softPool = `{"name": "soft", "mode": "flat", "sticky": "preferred", "ranges": [
-		[{"subnet": "192.0.2.0/24", "rangeStart": "192.0.2.64", "rangeEnd": "192.0.2.107"}]]}`
-	softSize = 44
+	softPool = lab.Pool("soft", `sticky: Preferred,
+		ipv4: {ranges: [{subnet: 192.0.2.0/24, start: 192.0.2.64, end: 192.0.2.107}]}`)
 	// strict keeps addresses for longer than any clock jump.
-	strictPool = `{"name": "strict", "mode": "flat", "sticky": "required", "stickyFor": "100000h", "ranges": [
-		[{"subnet": "198.51.100.0/24", "rangeStart": "198.51.100.16", "rangeEnd": "198.51.100.31"}]]}`
-	strictSize = 16
+	strictPool = lab.Pool("strict", `sticky: Required, stickyFor: 100000h,
+		ipv4: {ranges: [{subnet: 198.51.100.0/24, start: 198.51.100.16, end: 198.51.100.31}]}`)
 )
 
 var strictNet = netip.MustParsePrefix("198.51.100.0/24")
@@ -28,11 +31,7 @@ var strictNet = netip.MustParsePrefix("198.51.100.0/24")
 func newBed(t *testing.T) *lab.Cluster {
 	t.Helper()
 	c := lab.NewCluster(t, lab.ClusterConfig{Bin: bin, Nodes: hosts, Logs: os.Getenv("HISTORY_LOGS")})
-	for _, pool := range []string{softPool, strictPool} {
-		if err := c.Nodes[0].Create("pool", pool); err != nil {
-			t.Fatal(err)
-		}
-	}
+	c.Apply(softPool, strictPool)
 	return c
 }
 

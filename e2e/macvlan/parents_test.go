@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"github.com/underlay-cni/underlay/e2e/e2etest"
+	"github.com/underlay-cni/underlay/e2e/lab"
 	"github.com/underlay-cni/underlay/pkg/testutil"
 )
 
@@ -32,11 +33,11 @@ func TestOneConfiguration(t *testing.T) {
 	c := newMixed(t, 2)
 	h1, h2 := c.Nodes[0], c.Nodes[1]
 	// The name must be unique among all tests on this machine.
-	c.Create("pool", `{"name": "mixed", "mode": "flat", "ranges": [
-		[{"subnet": "192.0.2.0/24", "rangeStart": "192.0.2.64"}], [{"subnet": "2001:db8::/64", "rangeStart": "2001:db8::40", "rangeEnd": "2001:db8::ff"}]]}`)
-	c.Create("pool", e2etest.PodPool)
-	c.Create("network", e2etest.PodNetwork)
-	c.Create("pool", e2etest.RedPool)
+	c.Apply(lab.Pool("mixed", `
+		ipv4: {ranges: [{subnet: 192.0.2.0/24, start: 192.0.2.64}]},
+		ipv6: {ranges: [{subnet: "2001:db8::/64", start: "2001:db8::40", end: "2001:db8::ff"}]}`),
+		e2etest.PodPool)
+	c.Apply(e2etest.PodNetwork, e2etest.RedPool)
 	from := func(pool string, more e2etest.Keys) e2etest.Keys {
 		return e2etest.Merged(e2etest.Keys{"type": "macvlan", "ipam": e2etest.Keys{"type": "underlay", "pool": pool}}, more)
 	}

@@ -187,12 +187,6 @@ func TestDebLife(t *testing.T) {
 
 	plugins := filepath.Join(root, "usr/lib/cni")
 	attachWith(t, plugins, filepath.Join(root, "usr/share/doc/underlay/examples"))
-	for _, network := range []string{"examples/vxlan/network.json", "docs/reference/network.jsonc"} {
-		text, err := os.ReadFile(filepath.Join(root, "usr/share/doc/underlay", network))
-		if err != nil || !strings.Contains(string(text), `"type": "vxlan"`) {
-			t.Errorf("%s does not have the type vxlan, which is not the name of a plugin there: %v\n%s", network, err, text)
-		}
-	}
 	wantType(t, filepath.Join(root, "usr/bin/underlayctl"), plugins, "macvlan", "underlay-macvlan")
 
 	local := filepath.Join(root, "usr/local/sbin/underlayd")

@@ -26,15 +26,19 @@ var layers = []struct {
 	{"pkg/cmd/underlayctl", []string{"pkg/underlayctl"}, "a main"},
 	{"pkg/cmd/underlayd", []string{"pkg/agent", "ipam/datastore"}, "a main"},
 	{"pkg/agent", []string{"pkg/agent/api", "ipam", "ipam/block", "ipam/client", "ipam/datastore", "ipam/datastore/etcd", "ipam/datastore/kubernetes", "ipam/ledger", "pkg/acd",
-		"pkg/attachment", "pkg/guard", "pkg/link", "pkg/netns", "pkg/nftables", "pkg/reconciler", "pkg/routetable", "pkg/rtnl", "pkg/vxlan"},
+		"pkg/attachment", "pkg/guard", "pkg/link", "pkg/netconf", "pkg/netns", "pkg/nftables", "pkg/reconciler", "pkg/routetable", "pkg/rtnl", "pkg/vxlan"},
 		"the agent claims blocks and keeps the host's network as the datastore says"},
 	{"pkg/agent/state/statetest", []string{"pkg/agent", "ipam", "ipam/datastore", "ipam/ledger", "pkg/testutil"}, "for the tests of tasks"},
 	{"pkg/agent/api", []string{"ipam/datastore"}, "a client for other programs, which links nothing of the agent"},
-	{"pkg/underlayctl", []string{"ipam", "ipam/block", "ipam/client", "ipam/datastore", "ipam/ledger", "pkg/agent", "pkg/agent/api", "pkg/guard", "pkg/link", "pkg/netns", "pkg/rtnl", "pkg/vxlan"},
+	{"pkg/underlayctl", []string{"ipam", "ipam/block", "ipam/client", "ipam/datastore", "ipam/ledger", "pkg/agent", "pkg/agent/api", "pkg/apis/admission", "pkg/guard", "pkg/link", "pkg/netns", "pkg/rtnl", "pkg/vxlan"},
 		"it reads the ledger, the datastore that underlayd.json names, and the kernel; it releases the blocks of a removed node as the agent does"},
 	{"pkg/attachment", []string{"ipam", "ipam/client", "ipam/ledger", "pkg/acd", "pkg/cni", "pkg/guard", "pkg/link", "pkg/netns", "pkg/rtnl"},
 		"attachments need IPAM and the kernel packages, and no plugin"},
 	{"pkg/cni", []string{"ipam"}, "the CNI specification, with the errors of ipam for wrong JSON"},
+
+	{"pkg/apis/v1alpha1", nil, "the types of the API, for other programs, too"},
+	{"pkg/apis/admission", []string{"ipam/datastore"}, "what the API server of Kubernetes does, for objects in etcd"},
+	{"pkg/netconf", []string{"ipam/datastore"}, "the CNI configuration of a Network, without I/O"},
 
 	{"ipam", nil, "the types of the domain have no I/O"},
 	{"ipam/client", []string{"ipam", "ipam/ledger"}, "how plugins allocate"},
@@ -61,7 +65,7 @@ var layers = []struct {
 	{"pkg/testutil", []string{"pkg/netns"}, "for the tests of all packages, and the namespaces in which the demo runs"},
 	{"e2e", []string{"e2e", "e2e/bench/path", "e2e/bench/peers", "e2e/scale", "ipam", "ipam/client", "ipam/datastore", "ipam/ledger", "pkg/agent/api", "pkg/testutil"},
 		"it runs the programs, and reads the ledger and the agent's API as any program may"},
-	{"e2e/e2etest", []string{"e2e", "ipam", "ipam/client", "ipam/datastore", "ipam/ledger", "pkg/agent/api", "pkg/guard", "pkg/link", "pkg/netns"},
+	{"e2e/e2etest", []string{"e2e", "ipam", "ipam/client", "ipam/datastore", "ipam/ledger", "pkg/agent/api", "pkg/guard", "pkg/link", "pkg/netns", "pkg/testutil"},
 		"the fixtures of tests also do what an agent does, on hosts that have none"},
 	{"e2e/bench/path", []string{"e2e", "ipam", "pkg/agent/api", "pkg/guard", "pkg/link", "pkg/netns", "pkg/rtnl"},
 		"it measures policies of any size, without an agent"},
@@ -71,8 +75,8 @@ var layers = []struct {
 		"a thousand agents fit into one machine only as tasks of one process"},
 }
 
-// anywhere may be imported by all packages.
-var anywhere = []string{"pkg/fault", "pkg/fileutil"}
+// anywhere may be imported by all packages. TestPluginDependencies keeps the types of the API out of plugins.
+var anywhere = []string{"pkg/apis/v1alpha1", "pkg/fault", "pkg/fileutil"}
 
 // layerOf is the index of the layer that a folder belongs to, or -1.
 func layerOf(folder string) int {
@@ -149,8 +153,10 @@ func TestLibraries(t *testing.T) {
 		{"github.com/prometheus", []string{"pkg/agent"}, "a process of 10 ms is not scraped"},
 		{"net/http", []string{"pkg/agent", "ipam/datastore/kubernetes"}, "plugins speak to the agent without it"},
 		{"github.com/google/go-containerregistry", []string{"conf/kubernetes/image"}, "a build tool writes the container image"},
-		{"k8s.io", []string{"ipam/datastore/kubernetes", "pkg/agent/bgpconfig", "pkg/agent/cniconf", "pkg/agent/enforcer", "pkg/agent/kube",
-			"pkg/agent/netstatus", "pkg/agent/node", "pkg/agent/podnetworks", "pkg/agent/pods", "pkg/agent/policy"}, "a backend of the datastore, the annotations of pods, and network policies"},
+		{"k8s.io/apiextensions-apiserver", []string{"pkg/apis/admission", "pkg/underlayctl"}, "only underlayctl validates objects; agents do not link CEL"},
+		{"k8s.io/apiserver", []string{"pkg/apis/admission"}, "the limits of CEL"},
+		{"k8s.io/client-go", []string{"ipam/datastore/kubernetes", "pkg/underlayctl", "pkg/agent/bgpconfig", "pkg/agent/cniconf", "pkg/agent/enforcer", "pkg/agent/kube",
+			"pkg/agent/netstatus", "pkg/agent/node", "pkg/agent/podnetworks", "pkg/agent/pods", "pkg/agent/policy"}, "a backend of the datastore, the columns of `get`, the annotations of pods, and network policies"},
 		{"github.com/cilium/ebpf", []string{"pkg/agent/enforcer", "pkg/guard", "pkg/link"}, "the packages that have eBPF programs"},
 		{"github.com/osrg/gobgp", []string{"pkg/agent/bgp"}, "only agents with the key bgp need it; underlayctl and the configuration do not link it"},
 		{"github.com/spf13/cobra", []string{"pkg/underlayctl", "pkg/cmd"}, "10 ms at each start"},

@@ -19,7 +19,6 @@ import (
 	"github.com/underlay-cni/underlay/e2e/e2etest"
 	"github.com/underlay-cni/underlay/e2e/lab"
 	"github.com/underlay-cni/underlay/ipam/client"
-	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/pkg/agent/config"
 	"github.com/underlay-cni/underlay/pkg/testutil"
 )
@@ -70,11 +69,11 @@ func eachSample(t *testing.T, do func(*testing.T, string)) {
 		}
 		folder := filepath.Base(filepath.Dir(path))
 		switch {
-		case slices.Contains([]string{"underlayd.jsonc", "pool.jsonc", "network.jsonc"}, d.Name()): // see TestReference
+		case d.Name() == "underlayd.jsonc": // see TestReference
 			return nil
 		case filepath.Ext(path) == ".md", slices.Contains([]string{"prometheus", "bgp"}, folder): // see e2e/documents, TestOperations, TestBGPDaemons
 			return nil
-		case filepath.Ext(path) == ".json", folder == "policies": // see TestSampleObjects and TestPolicyFiles
+		case hasObjects(t, path), folder == "policies": // see TestSampleObjects and TestPolicyFiles
 			return nil
 		}
 		samples++
@@ -228,14 +227,15 @@ func sampleHost(t *testing.T, conf string) *lab.Host {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, object := range []string{"cluster/pool", "vxlan/pool", "vxlan/pool-segment", "vxlan/network", "vxlan/network-segment"} {
-		text, err := os.ReadFile(filepath.Join(root, "conf", "examples", object+".json"))
+	var manifests []string
+	for _, name := range []string{"cluster/pool.yaml", "vxlan/pods.yaml", "vxlan/red.yaml"} {
+		text, err := os.ReadFile(filepath.Join(root, "conf", "examples", name))
 		if err != nil {
 			t.Fatal(err)
 		}
-		kind, _, _ := strings.Cut(filepath.Base(object), "-")
-		c.Create(kind, string(text))
+		manifests = append(manifests, string(text))
 	}
+	c.Apply(manifests...)
 	h := c.Nodes[0].Host
 	e2etest.Eventually(t, "the cluster has chosen a VNI", func() bool {
 		networks, err := client.New(h.RunDir, h.DataDir).Networks(t.Context())
@@ -278,75 +278,64 @@ func runConf(t *testing.T, host *lab.Host, conf string) {
 	}
 }
 
-// TestSampleObjects loads the pools and networks of the samples.
+// hasObjects reports whether a file is a manifest with pools or networks.
+func hasObjects(t *testing.T, path string) bool {
+	t.Helper()
+	text, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return strings.Contains(string(text), "apiVersion: underlay-cni.github.io/")
+}
+
+// TestSampleObjects: underlayctl accepts each sample with pools and networks.
 func TestSampleObjects(t *testing.T) {
-	files, err := filepath.Glob(filepath.Join("..", "..", "conf", "examples", "*", "*.json"))
-	files = slices.DeleteFunc(files, func(path string) bool { return filepath.Base(path) == "dashboard.json" }) // of Grafana
+	t.Parallel()
+	files, err := filepath.Glob(filepath.Join("..", "..", "conf", "examples", "*", "*.yaml"))
+	files = slices.DeleteFunc(files, func(path string) bool { return !hasObjects(t, path) })
 	if err != nil || len(files) < 6 {
 		t.Fatalf("%v, %v", files, err)
 	}
+	h := e2etest.NewCluster(t, 1).Nodes[0]
 	for _, path := range files {
-		data, err := os.ReadFile(path)
-		if err != nil {
-			t.Fatal(err)
-		}
-		if strings.HasPrefix(filepath.Base(path), "network") {
-			_, err = datastore.LoadNetwork(data)
-		} else {
-			_, err = datastore.LoadPool(data)
-		}
-		if err != nil {
-			t.Errorf("%s: %v", path, err)
+		if out, err := h.TryCtl("apply", "--dry-run", "-f", path); err != nil || !strings.Contains(out, "created") {
+			t.Errorf("%s: %s, %v", path, out, err)
 		}
 	}
 }
 
-// TestReference: the reference files of the agent's configuration, pools and networks are
-// valid, and contain every key that the code reads, at least in a comment.
+// TestReference: the reference file of the agent's configuration is valid, and contains every key that the code reads,
+// at least in a comment.
 func TestReference(t *testing.T) {
-	tag := regexp.MustCompile("`json:\"(\\w+)")
-	for name, of := range map[string]struct {
-		sources []string
-		check   func(text []byte) error
-	}{
-		"underlayd": {[]string{"pkg/agent/config/bgp.go", "pkg/agent/config/config.go", "pkg/agent/config/datastore.go", "pkg/agent/config/tls.go"}, func(text []byte) error {
-			conf := filepath.Join(t.TempDir(), "underlayd.json")
-			if err := os.WriteFile(conf, text, 0o600); err != nil {
-				return err
-			}
-			_, err := config.Read(conf)
-			return err
-		}},
-		"pool":    {[]string{"ipam/datastore/pool.go"}, func(text []byte) error { _, err := datastore.LoadPool(text); return err }},
-		"network": {[]string{"ipam/datastore/network.go"}, func(text []byte) error { _, err := datastore.LoadNetwork(text); return err }},
-	} {
-		text, err := os.ReadFile(filepath.Join("..", "..", "conf", "docs", "reference", name+".jsonc"))
+	text, err := os.ReadFile(filepath.Join("..", "..", "conf", "docs", "reference", "underlayd.jsonc"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	conf := filepath.Join(t.TempDir(), "underlayd.json")
+	plain, err := hujson.Standardize(slices.Clone(text))
+	if err == nil {
+		err = os.WriteFile(conf, plain, 0o600)
+	}
+	if err == nil {
+		_, err = config.Read(conf)
+	}
+	if err != nil {
+		t.Error(err)
+	}
+	tag, keys := regexp.MustCompile("`json:\"(\\w+)"), 0
+	for _, source := range []string{"bgp.go", "config.go", "datastore.go", "tls.go"} {
+		code, err := os.ReadFile(filepath.Join("..", "..", "pkg", "agent", "config", source))
 		if err != nil {
 			t.Fatal(err)
 		}
-		plain, err := hujson.Standardize(slices.Clone(text))
-		if err == nil {
-			err = of.check(plain)
-		}
-		if err != nil {
-			t.Errorf("%s.jsonc: %v", name, err)
-		}
-		keys := 0
-		for _, source := range of.sources {
-			code, err := os.ReadFile(filepath.Join("..", "..", source))
-			if err != nil {
-				t.Fatal(err)
-			}
-			spec, _, _ := strings.Cut(string(code), "type PoolStatus struct") // PoolStatus is not set by users
-			for _, key := range tag.FindAllStringSubmatch(spec, -1) {
-				if keys++; key[1] != "status" && !strings.Contains(string(text), `"`+key[1]+`": `) {
-					t.Errorf("%s.jsonc has no %q", name, key[1])
-				}
+		for _, key := range tag.FindAllStringSubmatch(string(code), -1) {
+			if keys++; !strings.Contains(string(text), `"`+key[1]+`": `) {
+				t.Errorf("underlayd.jsonc has no %q", key[1])
 			}
 		}
-		if keys < 6 {
-			t.Errorf("found %d keys of %s in the code", keys, name)
-		}
+	}
+	if keys < 6 {
+		t.Errorf("found %d keys in the code", keys)
 	}
 }
 
@@ -377,6 +366,8 @@ func TestKubernetesRights(t *testing.T) {
 		"ClusterRole underlayd": {
 			"[underlay-cni.github.io] [ippools networks bgpconfigurations] [get list watch]",
 			"[underlay-cni.github.io] [ipblocks] [get list watch create update delete]",
+			"[underlay-cni.github.io] [nodeendpoints nodestates] [get list watch create update]",
+			"[underlay-cni.github.io] [nodestates/status] [update]",
 			"[] [pods namespaces] [get list watch]",
 			"[] [pods/status] [patch]",
 			"[k8s.cni.cncf.io] [network-attachment-definitions] [get list watch]",
@@ -392,14 +383,14 @@ func TestKubernetesRights(t *testing.T) {
 			"[apps] [daemonsets] [get]",
 		},
 		"ClusterRole underlay-controller": {
-			"[underlay-cni.github.io] [ippools networks ipblocks] [get list watch update delete]",
+			"[underlay-cni.github.io] [ippools networks ipblocks nodeendpoints nodestates] [get list watch update delete]",
 			"[underlay-cni.github.io] [ippools/status networks/status] [update patch]",
 			"[events.k8s.io] [events] [create]",
 			"[k8s.cni.cncf.io] [network-attachment-definitions] [get list watch create update delete]",
 			"[] [nodes namespaces] [get list watch]",
 		},
 		"ClusterRole underlay-view": {
-			"[underlay-cni.github.io] [ippools networks ipblocks bgpconfigurations] [get list watch]",
+			"[underlay-cni.github.io] [ippools networks ipblocks nodeendpoints nodestates bgpconfigurations] [get list watch]",
 			"[k8s.cni.cncf.io] [network-attachment-definitions multi-networkpolicies] [get list watch]",
 		},
 		"ClusterRole underlay-edit": {

@@ -13,9 +13,9 @@ func TestCrowd(t *testing.T) {
 		name, pool string
 		agents     int
 	}{
-		{"plenty", `{"name":"a","mode":"flat","ranges":[[{"subnet":"10.0.0.0/16"}]]}`, 100},
+		{"plenty", `ipv4: {ranges: [{subnet: 10.0.0.0/16}]}`, 100},
 		// Little more than one address for each node.
-		{"scarce", `{"name":"a","mode":"flat","ranges":[[{"subnet":"10.0.0.0/23","rangeStart":"10.0.0.10","rangeEnd":"10.0.1.63"}]]}`, 300},
+		{"scarce", `ipv4: {ranges: [{subnet: 10.0.0.0/23, start: 10.0.0.10, end: 10.0.1.63}]}`, 300},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
@@ -26,7 +26,7 @@ func TestCrowd(t *testing.T) {
 				t.Fatalf("%v; apt-get install etcd-server", err)
 			}
 			defer server.Stop()
-			if _, err := CreatePool(ctx, server.Endpoint, tt.pool); err != nil {
+			if _, err := CreatePool(ctx, server.Endpoint, "a", tt.pool); err != nil {
 				t.Fatal(err)
 			}
 			c, err := New(server.Endpoint, t.TempDir(), "a", tt.agents)

@@ -8,10 +8,12 @@ import (
 	"time"
 
 	"golang.org/x/sync/errgroup"
+	"sigs.k8s.io/yaml"
 
 	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/ipam/datastore/etcd"
+	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
 )
 
 // Beside is an unused address on the subnet of Others.
@@ -22,8 +24,8 @@ type Others struct {
 	// Nodes is their number, and Blocks the number of blocks that they own, distributed
 	// evenly.
 	Nodes, Blocks int
-	// Backend is the backend of the network that connects them; "" for no network.
-	Backend string
+	// Backend is the type of the network that connects them; "" for no network.
+	Backend v1alpha1.NetworkType
 	// Segment is the VNI of a segment with an endpoint on each node, from the flat pool
 	// SegmentPool; 0 for none.
 	Segment int
@@ -41,17 +43,17 @@ func Fill(ctx context.Context, endpoint string, p datastore.Pool, o Others) erro
 	defer b.Close()
 	c := datastore.Client{Backend: b}
 	if o.Backend != "" {
-		n := datastore.Network{Meta: datastore.Meta{Name: p.Name}, NetworkSpec: datastore.NetworkSpec{Pool: p.Name, Type: o.Backend}}
-		if n.Type == datastore.VXLAN {
-			n.VNI = o.Segment + 1
+		spec := fmt.Sprintf("type: %s, ipam: {pool: %s}", o.Backend, p.Name)
+		if o.Backend == v1alpha1.NetworkVXLAN {
+			spec += fmt.Sprintf(", vxlan: {vni: %d}", o.Segment+1)
 		}
-		if _, err := c.CreateNetwork(ctx, n); err != nil {
+		if err := create(ctx, c, datastore.NetworkKind, p.Name, spec); err != nil {
 			return err
 		}
 	}
 	var segment datastore.Pool
 	if o.Segment != 0 {
-		if segment, err = createPool(ctx, c, `{"name": "`+SegmentPool+`", "mode": "flat", "ranges": [[{"subnet": "192.168.0.0/16"}]]}`); err != nil {
+		if segment, err = createPool(ctx, c, SegmentPool, "ipv4: {ranges: [{subnet: 192.168.0.0/16}]}"); err != nil {
 			return err
 		}
 	}
@@ -66,7 +68,7 @@ func Fill(ctx context.Context, endpoint string, p datastore.Pool, o Others) erro
 	}
 	next := loaded.BlockOf(loaded.RangeSets[0][0].First)
 	for i := range o.Blocks {
-		s := datastore.BlockSpec{Pool: p.UID, CIDR: next, Node: nodeID(i % o.Nodes), Ledger: "ledger"}
+		s := datastore.BlockSpec{Pool: p.UID, PoolName: p.Name, CIDR: next, Node: nodeID(i % o.Nodes), Ledger: "ledger"}
 		if next.IsSingleIP() {
 			s.InUse, s.MAC, s.Owner = true, mac(i), fmt.Sprint("pod-", i)
 		}
@@ -82,15 +84,14 @@ func mac(i int) string { return fmt.Sprintf("02:00:00:00:%02x:%02x", i>>8, i&255
 
 // join registers the i-th node and adds its endpoint in a segment.
 func join(ctx context.Context, c datastore.Client, pool datastore.Pool, vni, i int) error {
-	s := datastore.NodeSpec{Hostname: fmt.Sprint("n", i), Epoch: 1, Addresses: []netip.Addr{nth(172, 16, i)}}
+	s := datastore.NodeSpec{Hostname: fmt.Sprint("n", i), Addresses: []netip.Addr{nth(172, 16, i)}}
 	var err error
 	if vni != 0 {
 		s.Segments = []datastore.VTEP{{VNI: vni, Address: s.Addresses[0], Port: ipam.DefaultVXLANPort}}
-		_, err = c.CreateBlock(ctx, datastore.BlockSpec{Pool: pool.UID, CIDR: netip.PrefixFrom(nth(192, 168, i), 32), Node: nodeID(i), Ledger: "ledger",
+		_, err = c.CreateBlock(ctx, datastore.BlockSpec{Pool: pool.UID, PoolName: pool.Name, CIDR: netip.PrefixFrom(nth(192, 168, i), 32), Node: nodeID(i), Ledger: "ledger",
 			InUse: true, MAC: mac(i), Owner: fmt.Sprint("endpoint-", i)})
 	}
-	_, nerr := c.CreateNode(ctx, nodeID(i), s)
-	return errors.Join(err, nerr)
+	return errors.Join(err, c.SetNode(ctx, nodeID(i), s), c.SetEpoch(ctx, nodeID(i), 1))
 }
 
 // nth returns the i-th address of a /16, starting at its second /24.
@@ -104,25 +105,32 @@ func after(p netip.Prefix) netip.Prefix {
 	return netip.PrefixFrom(netip.AddrFrom4([4]byte{byte(n >> 24), byte(n >> 16), byte(n >> 8), byte(n)}), p.Bits())
 }
 
-// CreatePool creates a pool in the datastore at endpoint.
-func CreatePool(ctx context.Context, endpoint, document string) (datastore.Pool, error) {
+// CreatePool creates a pool in the datastore at endpoint. spec is YAML in flow style, without the outer braces.
+func CreatePool(ctx context.Context, endpoint, name, spec string) (datastore.Pool, error) {
 	b, err := etcd.New(etcd.Config{Endpoints: []string{endpoint}})
 	if err != nil {
 		return datastore.Pool{}, err
 	}
 	defer b.Close()
-	return createPool(ctx, datastore.Client{Backend: b}, document)
+	return createPool(ctx, datastore.Client{Backend: b}, name, spec)
 }
 
-func createPool(ctx context.Context, c datastore.Client, document string) (datastore.Pool, error) {
-	p, err := datastore.LoadPool([]byte(document))
+func createPool(ctx context.Context, c datastore.Client, name, spec string) (datastore.Pool, error) {
+	if err := create(ctx, c, datastore.PoolKind, name, spec); err != nil {
+		return datastore.Pool{}, err
+	}
+	return c.Pool(ctx, name)
+}
+
+func create(ctx context.Context, c datastore.Client, kind datastore.Kind, name, spec string) error {
+	text, err := yaml.YAMLToJSON([]byte("{" + spec + "}"))
 	if err != nil {
-		return p, err
+		return err
 	}
 	for { // etcd may have just started
-		out, err := c.CreatePool(ctx, p)
+		_, err := c.Backend.Create(ctx, datastore.Object{Kind: kind, Meta: datastore.Meta{Name: name}, Spec: text})
 		if !errors.Is(err, datastore.ErrUnavailable) || ctx.Err() != nil {
-			return out, err
+			return err
 		}
 		time.Sleep(100 * time.Millisecond)
 	}

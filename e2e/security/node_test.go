@@ -2,6 +2,7 @@ package security_test
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
 	"net"
 	"net/netip"
@@ -18,11 +19,14 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/underlay-cni/underlay/e2e/e2etest"
+	"github.com/underlay-cni/underlay/e2e/lab"
+	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
 )
 
 // writes are the key prefixes that a node's agent needs to write. The leader writes all
 // keys, so a node that may write all of them can become the leader.
-var writes = []string{"/underlay/session/node/", "/underlay/block/", "/underlay/node/", "/underlay/node-block/", "/underlay/owner-block/"}
+var writes = []string{"/underlay/session/node/", "/underlay/ipblocks/", "/underlay/nodeendpoints/", "/underlay/nodestates/",
+	"/underlay/pool-block/", "/underlay/node-block/", "/underlay/owner-block/"}
 
 // enableAuth starts an etcd on the host with two users: operator, who may write all our
 // keys, and node, who may write only a node's keys.
@@ -103,37 +107,46 @@ func TestNodeRole(t *testing.T) {
 			user(m, "node")
 		}
 	})
-	c.Create("pool", e2etest.RedPool)
+	c.Apply(e2etest.RedPool)
 	h1, h2 := c.Nodes[0], c.Nodes[1]
 	r1, r2 := h1.InSegment("red", 5001, "r1"), h2.InSegment("red", 5001, "r2")
 	e2etest.Eventually(t, "two endpoints", func() bool {
 		return len(e2etest.Answered(t, r2.Station, r1.Station, time.Second)) == len(r1.Addrs)
 	})
 	file := func(object string) string {
-		path := filepath.Join(t.TempDir(), "object.json")
+		path := filepath.Join(t.TempDir(), "object.yaml")
 		if err := os.WriteFile(path, []byte(object), 0o600); err != nil {
 			t.Fatal(err)
 		}
 		return path
 	}
-	before := h1.Ctl("pool", "show", "red", "-o", "json")
+	// The leader writes the status meanwhile.
+	stored := func() string {
+		var pool v1alpha1.IPPool
+		if err := json.Unmarshal([]byte(h1.Ctl("get", "ippool", "red", "-o", "json")), &pool); err != nil {
+			t.Fatal(err)
+		}
+		spec, _ := json.Marshal(pool.Spec)
+		return fmt.Sprint(pool.UID, pool.Generation, pool.DeletionTimestamp, string(spec))
+	}
+	before := stored()
 	for _, args := range [][]string{
-		{"pool", "create", file(e2etest.BluePool)},
-		{"pool", "update", file(strings.Replace(e2etest.RedPool, `"tenant": "red",`, `"tenant": "red", "cooldown": "1s",`, 1))},
-		{"pool", "delete", "red", "--force"},
-		{"network", "create", file(`{"name": "lan", "tenant": "red", "type": "segment"}`)},
+		{"apply", "-f", file(e2etest.BluePool)},
+		{"apply", "-f", file(strings.Replace(e2etest.RedPool, "tenant: red,", "tenant: red, cooldown: 1s,", 1))},
+		{"delete", "ippool", "red", "--force"},
+		{"apply", "-f", file(lab.Network("lan", "type: Segment, tenant: red"))},
 	} {
 		out, err := h2.TryCtl(args...)
 		if said := fmt.Sprint(out, err); err == nil || !strings.Contains(said, "permission denied") {
 			t.Errorf("a node's %q: %s", args, said)
 		}
 	}
-	if after := h1.Ctl("pool", "show", "red", "-o", "json"); after != before {
+	if after := stored(); after != before {
 		t.Errorf("before:\n%s\nafter:\n%s", before, after)
 	}
 	// A thief of the password can write any key that the role permits.
 	thief := etcdClient(h2, "node", "secret of node")
-	blocks, err := thief.Get(t.Context(), "/underlay/block/", clientv3.WithPrefix())
+	blocks, err := thief.Get(t.Context(), "/underlay/ipblocks/", clientv3.WithPrefix())
 	if err != nil || len(blocks.Kvs) < 4 {
 		t.Fatalf("blocks of two nodes: %v, %v", blocks, err)
 	}
@@ -142,7 +155,7 @@ func TestNodeRole(t *testing.T) {
 			t.Errorf("a node does not write %s; SECURITY.md says that it does: %v", kv.Key, err)
 		}
 	}
-	for _, key := range []string{"/underlay/pool/red", "/underlay/network/lan", "/underlay/session/leader", "/other"} {
+	for _, key := range []string{"/underlay/ippools/red", "/underlay/networks/lan", "/underlay/session/leader", "/other"} {
 		if _, err := thief.Put(t.Context(), key, "{}"); err == nil {
 			t.Errorf("a node writes %s", key)
 		}
@@ -156,7 +169,7 @@ func TestNodeRole(t *testing.T) {
 func TestForgedVTEP(t *testing.T) {
 	t.Parallel()
 	c := e2etest.NewCluster(t, 2)
-	c.Create("pool", e2etest.RedPool)
+	c.Apply(e2etest.RedPool)
 	h1, h2 := c.Nodes[0], c.Nodes[1]
 	r1 := h1.InSegment("red", 5001, "r1")
 	h2.InSegment("red", 5001, "r2")

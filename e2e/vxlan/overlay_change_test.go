@@ -13,7 +13,10 @@ import (
 // and of a host's address, with rp_filter in strict mode. No old device is left.
 func TestOverlayChange(t *testing.T) {
 	t.Parallel()
-	const plain = `{"name": "pods", "pool": "pods", "type": "vxlan", "vni": 7}`
+	vxlan := func(settings string) string {
+		return lab.Network("pods", "type: VXLAN, ipam: {pool: pods}, vxlan: {"+settings+"}")
+	}
+	plain := vxlan("vni: 7")
 	c := e2etest.NewOverlayCluster(t, 2, 0, plain)
 	h1, h2 := c.Nodes[0], c.Nodes[1]
 	for _, h := range c.Nodes {
@@ -31,12 +34,12 @@ func TestOverlayChange(t *testing.T) {
 	}
 	say("at first")
 	for _, step := range []struct{ what, object, way, device string }{
-		{"without VXLAN", strings.Replace(plain, `"vxlan", "vni": 7`, `"hostgw"`, 1), "direct", ""},
+		{"without VXLAN", e2etest.PodNetwork, "direct", ""},
 		{"with VXLAN again", plain, "vxlan", "vx7"},
-		{"another VNI", strings.Replace(plain, "7", "9", 1), "vxlan", "vx9"},
-		{"another port", strings.Replace(plain, `"vni": 7`, `"vni": 9, "port": 4789`, 1), "vxlan", "vx9"},
+		{"another VNI", vxlan("vni: 9"), "vxlan", "vx9"},
+		{"another port", vxlan("vni: 9, port: 4789"), "vxlan", "vx9"},
 	} {
-		c.Write("network", "update", step.object)
+		c.Apply(step.object)
 		h1.WaitPeerStates(map[string]string{"h2": step.way})
 		h2.WaitPeerStates(map[string]string{"h1": step.way})
 		say(step.what)

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/underlay-cni/underlay/e2e/e2etest"
+	"github.com/underlay-cni/underlay/e2e/lab"
 )
 
 // TestOverlay: containers on hosts of two L2 networks reach each other. Only packets
@@ -67,7 +68,7 @@ func TestOverlay(t *testing.T) {
 // to another address would not use VXLAN, and clouds drop them.
 func TestOverlayHostAlone(t *testing.T) {
 	t.Parallel()
-	c := e2etest.NewOverlayCluster(t, 2, 0, `{"name": "pods", "pool": "pods", "type": "vxlan", "vni": 7}`)
+	c := e2etest.NewOverlayCluster(t, 2, 0, lab.Network("pods", "type: VXLAN, ipam: {pool: pods}, vxlan: {vni: 7}"))
 	alone, pod := c.Nodes[0], c.Nodes[1].Overlaid("a", nil)
 	alone.WaitPeerStates(map[string]string{"h2": "vxlan"})
 	for family, block := range []string{" src 10.5.", " src fd00:5::"} {
@@ -211,7 +212,7 @@ func TestOverlayRepair(t *testing.T) {
 		got := entries()
 		return !strings.Contains(got, "198.51.100.3") && !strings.Contains(got, d.Addrs[0].String())
 	})
-	h1.Ctl("network", "delete", "pods")
+	h1.Ctl("delete", "network", "pods")
 	e2etest.Eventually(t, "the device is gone", func() bool {
 		_, there, err := h1.Link("vx7")
 		return err == nil && !there

@@ -130,7 +130,7 @@ func TestOverlayRefused(t *testing.T) {
 		texts  []string
 	}{
 		{name: "device missing, no agent", conf: with(nil), code: e2etest.CodeTryAgain, texts: []string{"network:", `"pods"`, "no agent"}},
-		{name: "unknown network", conf: with(e2etest.Keys{"network": "others"}), device: true, code: e2etest.CodeTryAgain, texts: []string{`"others"`, "underlayctl network list"}},
+		{name: "unknown network", conf: with(e2etest.Keys{"network": "others"}), device: true, code: e2etest.CodeTryAgain, texts: []string{`"others"`, "underlayctl get networks"}},
 		{name: "another VNI", conf: with(e2etest.Keys{"vni": 7}), device: true, code: e2etest.CodeConfig, texts: []string{"vni: 7", `"pods" has 1`}},
 		{name: "another port", conf: with(e2etest.Keys{"port": 4789}), device: true, code: e2etest.CodeConfig, texts: []string{"port: 4789", "8472"}},
 		{name: "MTU above what VXLAN leaves", conf: with(e2etest.Keys{"mtu": 1440}), device: true, code: e2etest.CodeConfig, texts: []string{"mtu: 1440", "1430"}},

@@ -4,8 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
-	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 	"syscall"
@@ -60,8 +58,7 @@ func vxlanARP(c *lab.Capture) (out []string) {
 func TestSegmentOverHosts(t *testing.T) {
 	t.Parallel()
 	c := e2etest.NewCluster(t, 3)
-	c.Create("pool", e2etest.RedPool)
-	c.Create("pool", e2etest.BluePool)
+	c.Apply(e2etest.RedPool, e2etest.BluePool)
 	h1, h2, h3 := c.Nodes[0], c.Nodes[1], c.Nodes[2]
 	r1 := h1.InSegment("red", 5001, "r1")
 	b1 := h1.InSegment("blue", 5002, "b1")
@@ -146,8 +143,7 @@ func TestSegmentOverHosts(t *testing.T) {
 func TestSegmentOrNetwork(t *testing.T) {
 	t.Parallel()
 	c := e2etest.NewCluster(t, 1)
-	c.Create("pool", e2etest.RedPool)
-	c.Create("pool", e2etest.PodPool)
+	c.Apply(e2etest.RedPool, e2etest.PodPool)
 	h := c.Nodes[0]
 	r := h.InSegment("red", 5001, "r1")
 	e2etest.Within(t, func() error {
@@ -156,15 +152,11 @@ func TestSegmentOrNetwork(t *testing.T) {
 		}
 		return nil
 	})
-	object := `{"name": "pods", "pool": "pods", "type": "vxlan", "vni": 5001, "port": 4789}`
-	file := filepath.Join(t.TempDir(), "network.json")
-	if err := os.WriteFile(file, []byte(object), 0o600); err != nil {
-		t.Fatal(err)
-	}
-	if out, err := h.TryCtl("network", "create", file); err == nil || !strings.Contains(err.Error(), `in use by a segment with attachments on node "h1"`) {
+	object := lab.Network("pods", "type: VXLAN, ipam: {pool: pods}, vxlan: {vni: 5001, port: 4789}")
+	if out, err := h.TryApply(object); err == nil || !strings.Contains(err.Error(), `in use by a segment with attachments on node "h1"`) {
 		t.Errorf("a network with the VNI of a segment: %s, %v", out, err)
 	}
-	c.Create("network", strings.Replace(object, "5001", "5002", 1))
+	c.Apply(strings.Replace(object, "5001", "5002", 1))
 	e2etest.Eventually(t, "the device of the network", func() bool { _, there, err := h.Link("vx5002"); return there && err == nil })
 	_, rt := e2etest.NewContainer(t, h.Host, "r2")
 	_, err := h.CNI(e2etest.Ours).Add(t.Context(), h.TenantConf("red", 5002), rt)
@@ -177,7 +169,7 @@ func TestSegmentOrNetwork(t *testing.T) {
 func TestSegmentGuard(t *testing.T) {
 	t.Parallel()
 	c := e2etest.NewCluster(t, 2)
-	c.Create("pool", e2etest.RedPool)
+	c.Apply(e2etest.RedPool)
 	h1, h2 := c.Nodes[0], c.Nodes[1]
 	r1, r2 := h1.InSegment("red", 5001, "r1"), h2.InSegment("red", 5001, "r2")
 	stranger, err := h1.Lab.AddHost(t.Context(), "stranger", netip.MustParsePrefix("192.0.2.66/24"))
@@ -223,15 +215,15 @@ func TestSegmentGuard(t *testing.T) {
 func TestSegmentOfNetwork(t *testing.T) {
 	t.Parallel()
 	c := e2etest.NewCluster(t, 2)
-	c.Create("pool", e2etest.RedPool)
+	c.Apply(e2etest.RedPool)
 	h1, h2 := c.Nodes[0], c.Nodes[1]
 	first := e2etest.SegmentKeys(0, e2etest.Keys{"tenant": "red"})
 	delete(first, "vni")
 	conf := e2etest.Chain(t, "lan", first, e2etest.Keys{"type": "macvlan", "mode": "bridge", "ipam": e2etest.Keys{"type": "underlay", "pool": "red"}})
 	_, rt := e2etest.NewContainer(t, h1.Host, "early")
 	_, err := h1.CNI(e2etest.Ours).Add(t.Context(), conf, rt)
-	e2etest.WantError(t, err, e2etest.CodeTryAgain, `"lan" is not ready on this node`, "underlayctl network list")
-	c.Create("network", `{"name": "lan", "tenant": "red", "type": "segment"}`)
+	e2etest.WantError(t, err, e2etest.CodeTryAgain, `"lan" is not ready on this node`, "underlayctl get networks")
+	c.Apply(lab.Network("lan", "type: Segment, tenant: red"))
 	r1, r2 := e2etest.Attach(t, h1.Host, "r1", conf), e2etest.Attach(t, h2.Host, "r2", conf)
 	_, err = h1.CNI(e2etest.Ours).Add(t.Context(), strings.Replace(conf, `"tenant":"red"`, `"tenant":"blue"`, 1), rt)
 	e2etest.WantError(t, err, e2etest.CodeConfig, `tenant: network "lan" belongs to tenant "red"`)

@@ -14,7 +14,7 @@ import (
 func TestSegmentAddressMoves(t *testing.T) {
 	t.Parallel()
 	c := e2etest.NewCluster(t, 3)
-	c.Create("pool", e2etest.RedPool)
+	c.Apply(e2etest.RedPool)
 	first := c.Nodes[0].InSegment("red", 5001, "first")
 	next := c.Nodes[1].InSegment("red", 5001, "next")
 	client := c.Nodes[2].InSegment("red", 5001, "client")

@@ -80,8 +80,9 @@ type Ledger interface {
 
 // Datastore has the methods of datastore.Client that the protocol needs.
 type Datastore interface {
-	// Block reads the record of a block. If there is none, the error is datastore.ErrNotFound.
-	Block(ctx context.Context, poolUID string, cidr netip.Prefix) (datastore.Block, error)
+	// Block reads the record of a block, which may be of an earlier pool of that name. If there is none, the error is
+	// datastore.ErrNotFound.
+	Block(ctx context.Context, poolName string, cidr netip.Prefix) (datastore.Block, error)
 	Blocks(ctx context.Context, s datastore.Selector) ([]datastore.Block, error)
 	CreateBlock(ctx context.Context, b datastore.BlockSpec) (datastore.Block, error)
 	// UpdateBlock and DeleteBlock return datastore.ErrConflict if the record has another UID or Revision than b.

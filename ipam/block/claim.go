@@ -112,7 +112,7 @@ func (m *Manager) claimAddress(ctx context.Context, p Pool, a netip.Addr, owner 
 	if slices.ContainsFunc(ledgerBlocks, func(l BlockOnNode) bool { return l.CIDR == cidr && l.Claimed && !l.Releasing }) {
 		return nil // the ledger decides whether the address is free
 	}
-	r, err := m.read(ctx, p.UID, cidr)
+	r, err := m.read(ctx, p, cidr)
 	switch {
 	case err != nil:
 		return err
@@ -298,7 +298,7 @@ func (m *Manager) assignSpare(ctx context.Context, p Pool, set ipam.RangeSet, ow
 		if !l.Claimed || l.Releasing || l.InUse > 0 || l.Owner != "" || set.CountIn(l.CIDR) == 0 {
 			continue
 		}
-		r, err := m.read(ctx, p.UID, l.CIDR)
+		r, err := m.read(ctx, p, l.CIDR)
 		if err != nil {
 			return err
 		}

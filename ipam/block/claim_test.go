@@ -92,11 +92,11 @@ func TestClaimWithoutList(t *testing.T) {
 		ipam.StickyOff:      {"Create", "Create"},
 		ipam.StickyRequired: {"List default/web", "Create", "List default/web", "List default/web", "Create", "List default/web"},
 	} {
-		c := newCluster(t, 1, datastore.PoolSpec{Sticky: string(sticky)}, "10.0.0.0/8", "fd00::/64")
+		c := newCluster(t, 1, "sticky: "+string(sticky), "10.0.0.0/8", "fd00::/64")
 		var calls []string
 		c.db.SetFaults(func(r datastoretest.Request) datastoretest.Fault {
 			if r.Method == "List" {
-				r.Method += " " + r.Object.Index.Owner
+				r.Method += " " + r.Selector.Owner
 			}
 			calls = append(calls, r.Method)
 			return datastoretest.None
@@ -111,11 +111,11 @@ func TestClaimWithoutList(t *testing.T) {
 	}
 
 	// With an address in the ledger, this also applies to a full pool.
-	c := newCluster(t, 1, datastore.PoolSpec{}, "10.0.0.0/18")
+	c := newCluster(t, 1, "", "10.0.0.0/18")
 	c.nodes[0].adopted[uid] = true
 	for a := range c.pool.RangeSets[0].Size() {
 		cidr := netip.PrefixFrom(netip.AddrFrom4([4]byte{10, 0, byte((a + 2) >> 8), byte(a + 2)}), 32)
-		if _, err := c.nodes[0].Datastore.CreateBlock(t.Context(), datastore.BlockSpec{Pool: uid, CIDR: cidr, Node: "other"}); err != nil {
+		if _, err := c.nodes[0].Datastore.CreateBlock(t.Context(), datastore.BlockSpec{Pool: uid, PoolName: "lan", CIDR: cidr, Node: "other"}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -132,7 +132,7 @@ func TestClaimWithoutList(t *testing.T) {
 
 // TestNoClaimsBefore: in a pool that was created again, nodes first claim what their containers have.
 func TestNoClaimsBefore(t *testing.T) {
-	c := newCluster(t, 1, datastore.PoolSpec{}, "10.5.0.0/28")
+	c := newCluster(t, 1, "", "10.5.0.0/28")
 	c.pool.NoClaimsBefore = c.now.Add(time.Second)
 	wantError(t, c.claim(0, "default/web"), ipam.CodeTryAgainLater, "was created again; new claims are paused for 1s")
 	c.now = c.now.Add(time.Second)
@@ -142,7 +142,7 @@ func TestNoClaimsBefore(t *testing.T) {
 }
 
 func TestClaimRequested(t *testing.T) {
-	c := newCluster(t, 2, datastore.PoolSpec{}, "10.5.0.0/28")
+	c := newCluster(t, 2, "", "10.5.0.0/28")
 	if err := c.claim(0, "default/db", "10.5.0.7"); err != nil {
 		t.Fatal(err)
 	}
@@ -165,7 +165,7 @@ func TestClaimRequested(t *testing.T) {
 
 // TestClaimUnused: from a full pool, a node gets the address that a container of another node has just released, unless it has one itself.
 func TestClaimUnused(t *testing.T) {
-	c := newCluster(t, 2, datastore.PoolSpec{}, "10.5.0.0/29") // five addresses
+	c := newCluster(t, 2, "", "10.5.0.0/29") // five addresses
 	for i := range 5 {
 		if _, err := c.nodes[0].add(i+1, ""); err != nil {
 			t.Fatal(err)
@@ -188,7 +188,7 @@ func TestClaimUnused(t *testing.T) {
 }
 
 func TestClaimErrors(t *testing.T) {
-	c := newCluster(t, 3, datastore.PoolSpec{}, "10.5.0.0/29") // five addresses
+	c := newCluster(t, 3, "", "10.5.0.0/29") // five addresses
 	for i, node := range []int{0, 1, 1, 1, 0} {
 		if _, err := c.nodes[node].add(i+1, ""); err != nil {
 			t.Fatal(err)
@@ -205,7 +205,7 @@ func TestClaimErrors(t *testing.T) {
 // TestQuota: if two nodes claim the last address of a quota at the same time, the first
 // one gets it.
 func TestQuota(t *testing.T) {
-	c := newCluster(t, 3, datastore.PoolSpec{Quota: 2}, "10.5.0.0/24")
+	c := newCluster(t, 3, "quota: {total: 2}", "10.5.0.0/24")
 	if err := c.claim(0, "default/a"); err != nil {
 		t.Fatal(err)
 	}
@@ -231,7 +231,7 @@ func TestQuota(t *testing.T) {
 
 // TestClaimCanceled: a claim that is canceled before it has checked the quota leaves no record, and one that waits for another ends.
 func TestClaimCanceled(t *testing.T) {
-	c := newCluster(t, 1, datastore.PoolSpec{Quota: 2}, "10.5.0.0/24")
+	c := newCluster(t, 1, "quota: {total: 2}", "10.5.0.0/24")
 	ctx, cancel := context.WithCancel(t.Context())
 	created := false
 	c.db.SetFaults(func(r datastoretest.Request) datastoretest.Fault {
@@ -254,7 +254,7 @@ func TestClaimCanceled(t *testing.T) {
 
 // TestClaimUnanswered: if a claim was made and the response lost, the next one takes the same block. Otherwise the owner would have two.
 func TestClaimUnanswered(t *testing.T) {
-	c := newCluster(t, 1, datastore.PoolSpec{Sticky: string(ipam.StickyRequired)}, "10.5.0.0/28")
+	c := newCluster(t, 1, "sticky: Required", "10.5.0.0/28")
 	c.db.SetFaults(func(r datastoretest.Request) datastoretest.Fault {
 		if r.Method == "Create" {
 			return datastoretest.Unanswered
@@ -295,9 +295,9 @@ func TestClaimUnanswered(t *testing.T) {
 // TestOneAddressForOwner: two nodes claim for one owner at the same time, as after an ADD that was killed. Only one address is reserved for it.
 func TestOneAddressForOwner(t *testing.T) {
 	for _, reserved := range []bool{false, true} {
-		c := newCluster(t, 2, datastore.PoolSpec{Sticky: string(ipam.StickyRequired)}, "10.5.0.0/28")
+		c := newCluster(t, 2, "sticky: Required", "10.5.0.0/28")
 		if reserved {
-			if _, err := c.nodes[0].Datastore.CreateBlock(t.Context(), datastore.BlockSpec{Pool: uid, CIDR: netip.MustParsePrefix("10.5.0.9/32"), Owner: "default/db", ReservedAt: c.now}); err != nil {
+			if _, err := c.nodes[0].Datastore.CreateBlock(t.Context(), datastore.BlockSpec{Pool: uid, PoolName: "lan", CIDR: netip.MustParsePrefix("10.5.0.9/32"), Owner: "default/db", ReservedAt: c.now}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -322,7 +322,7 @@ func TestOneAddressForOwner(t *testing.T) {
 
 // TestTwoInterfaces: a pod with two interfaces on one pool has the same addresses after it was moved.
 func TestTwoInterfaces(t *testing.T) {
-	c := newCluster(t, 2, datastore.PoolSpec{Sticky: string(ipam.StickyRequired)}, "10.5.0.0/28")
+	c := newCluster(t, 2, "sticky: Required", "10.5.0.0/28")
 	add := func(node int) (out []netip.Addr) {
 		for i := range 2 {
 			got, err := c.nodes[node].add(i+1, "default/db")
@@ -346,7 +346,7 @@ func TestTwoInterfaces(t *testing.T) {
 
 // TestSpareForOwner: a pod that got a spare address moves to another node at once, and waits for this address.
 func TestSpareForOwner(t *testing.T) {
-	c := newCluster(t, 2, datastore.PoolSpec{Sticky: string(ipam.StickyRequired)}, "10.5.0.0/28")
+	c := newCluster(t, 2, "sticky: Required", "10.5.0.0/28")
 	for i := range c.nodes {
 		if err := c.claim(i, ""); err != nil {
 			t.Fatal(err)
@@ -366,7 +366,7 @@ func TestSpareForOwner(t *testing.T) {
 func TestSticky(t *testing.T) {
 	for _, sticky := range []ipam.Sticky{ipam.StickyPreferred, ipam.StickyRequired} {
 		t.Run(string(sticky), func(t *testing.T) {
-			c := newCluster(t, 2, datastore.PoolSpec{Sticky: string(sticky)}, "10.5.0.0/30") // one address
+			c := newCluster(t, 2, "sticky: "+string(sticky), "10.5.0.0/30") // one address
 			first, err := c.nodes[0].add(1, "default/db")
 			if err != nil {
 				t.Fatal(err)
@@ -403,9 +403,9 @@ func TestSticky(t *testing.T) {
 
 // TestLastAddress: after a node was off, two addresses are reserved for a pod, which gets the one that it had last.
 func TestLastAddress(t *testing.T) {
-	c := newCluster(t, 1, datastore.PoolSpec{Sticky: string(ipam.StickyPreferred)}, "10.5.0.0/28")
+	c := newCluster(t, 1, "sticky: Preferred", "10.5.0.0/28")
 	for i, cidr := range []string{"10.5.0.3/32", "10.5.0.9/32", "10.5.0.5/32"} {
-		b := datastore.BlockSpec{Pool: uid, CIDR: netip.MustParsePrefix(cidr), Owner: "default/db", ReservedAt: c.now.Add(time.Duration(i%2) * time.Minute)}
+		b := datastore.BlockSpec{Pool: uid, PoolName: "lan", CIDR: netip.MustParsePrefix(cidr), Owner: "default/db", ReservedAt: c.now.Add(time.Duration(i%2) * time.Minute)}
 		if _, err := c.nodes[0].Datastore.CreateBlock(t.Context(), b); err != nil {
 			t.Fatal(err)
 		}
@@ -415,7 +415,7 @@ func TestLastAddress(t *testing.T) {
 	}
 	// A node that has booted has its blocks in the datastore, but not in its ledger yet.
 	for cidr, spec := range map[string]datastore.BlockSpec{"10.5.0.4/32": {ReservedAt: c.now}, "10.5.0.10/32": {Node: c.nodes[0].Node}} {
-		spec.Pool, spec.CIDR, spec.Owner = uid, netip.MustParsePrefix(cidr), "default/mail"
+		spec.Pool, spec.PoolName, spec.CIDR, spec.Owner = uid, "lan", netip.MustParsePrefix(cidr), "default/mail"
 		if _, err := c.nodes[0].Datastore.CreateBlock(t.Context(), spec); err != nil {
 			t.Fatal(err)
 		}
@@ -428,9 +428,9 @@ func TestLastAddress(t *testing.T) {
 // TestDeleteExpired: the record of a reserved address is deleted after stickyFor, unless its owner has returned. The clock
 // of the node that reserved it was wrong.
 func TestDeleteExpired(t *testing.T) {
-	c := newCluster(t, 1, datastore.PoolSpec{Sticky: string(ipam.StickyPreferred)}, "10.5.0.0/28")
+	c := newCluster(t, 1, "sticky: Preferred", "10.5.0.0/28")
 	for cidr, owner := range map[string]string{"10.5.0.8/32": "default/job", "10.5.0.9/32": "default/db"} {
-		if _, err := c.nodes[0].Datastore.CreateBlock(t.Context(), datastore.BlockSpec{Pool: uid, CIDR: netip.MustParsePrefix(cidr), Owner: owner, ReservedAt: time.Unix(0, 0)}); err != nil {
+		if _, err := c.nodes[0].Datastore.CreateBlock(t.Context(), datastore.BlockSpec{Pool: uid, PoolName: "lan", CIDR: netip.MustParsePrefix(cidr), Owner: owner, ReservedAt: time.Unix(0, 0)}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -478,7 +478,7 @@ func TestSpares(t *testing.T) {
 
 // TestCooldown: a node keeps a spare address while another one is in cooldown.
 func TestCooldown(t *testing.T) {
-	c := newCluster(t, 1, datastore.PoolSpec{}, "10.5.0.0/28")
+	c := newCluster(t, 1, "", "10.5.0.0/28")
 	n := c.nodes[0]
 	first, err := n.add(1, "default/a")
 	if err != nil {
@@ -496,7 +496,7 @@ func TestCooldown(t *testing.T) {
 // TestIdleBlocks: a node of a routed pool has a free address for the next ADD and at most
 // one idle block, which it keeps.
 func TestIdleBlocks(t *testing.T) {
-	c := newCluster(t, 1, datastore.PoolSpec{Mode: datastore.Routed, BlockSize: 29}, "10.5.0.0/24")
+	c := newCluster(t, 1, "mode: Routed, blockSize: {ipv4: 29}", "10.5.0.0/24")
 	n := c.nodes[0]
 	blocks := func(after time.Duration, want int) {
 		t.Helper()
@@ -528,7 +528,7 @@ func TestIdleBlocks(t *testing.T) {
 // TestLastBlock: nodes without containers have a block of a routed pool. If a container of another node needs one, one of them releases its
 // block, also if the ADD is tried again meanwhile.
 func TestLastBlock(t *testing.T) {
-	c := newCluster(t, 3, datastore.PoolSpec{Mode: datastore.Routed, BlockSize: 30}, "10.5.0.0/28")
+	c := newCluster(t, 3, "mode: Routed, blockSize: {ipv4: 30}", "10.5.0.0/28")
 	c.sync()
 	busy, idle := c.nodes[0], c.nodes[1:]
 	count := func() int { return len(idle[0].ledger.blocks) + len(idle[1].ledger.blocks) }
@@ -565,7 +565,7 @@ func TestLastBlock(t *testing.T) {
 
 // TestBlockForEachNode: if a routed pool has as many blocks as there are nodes, each finds its block at once.
 func TestBlockForEachNode(t *testing.T) {
-	c := newCluster(t, 64, datastore.PoolSpec{Mode: datastore.Routed, BlockSize: 30}, "10.5.0.0/24")
+	c := newCluster(t, 64, "mode: Routed, blockSize: {ipv4: 30}", "10.5.0.0/24")
 	c.sync()
 	for _, n := range c.nodes {
 		if got := len(n.ledger.blocks); got != 1 {
@@ -576,10 +576,10 @@ func TestBlockForEachNode(t *testing.T) {
 
 // TestSharedQuota: if a quota is used up by blocks of another range set, their nodes release them for an ADD.
 func TestSharedQuota(t *testing.T) {
-	c := newCluster(t, 2, datastore.PoolSpec{Mode: datastore.Routed, BlockSize: 30, BlockSizeIPv6: 126, Quota: 8}, "10.5.0.0/24", "fd00:5::/64")
+	c := newCluster(t, 2, "mode: Routed, quota: {total: 8}, blockSize: {ipv4: 30, ipv6: 126}", "10.5.0.0/24", "fd00:5::/64")
 	busy, idle := c.nodes[0], c.nodes[1]
 	for i, cidr := range []string{"10.5.0.0/30", "10.5.0.4/30"} {
-		b, err := c.nodes[i].Datastore.CreateBlock(t.Context(), datastore.BlockSpec{Pool: uid, CIDR: netip.MustParsePrefix(cidr), Node: c.nodes[i].Node})
+		b, err := c.nodes[i].Datastore.CreateBlock(t.Context(), datastore.BlockSpec{Pool: uid, PoolName: "lan", CIDR: netip.MustParsePrefix(cidr), Node: c.nodes[i].Node})
 		if err == nil {
 			err = c.nodes[i].Ledger.AddBlock(t.Context(), uid, b.CIDR, b.Revision, "")
 		}
@@ -602,7 +602,7 @@ func TestSharedQuota(t *testing.T) {
 // TestReboot: after a boot, restarted containers get their previous addresses, even if
 // the pool is full.
 func TestReboot(t *testing.T) {
-	c := newCluster(t, 2, datastore.PoolSpec{}, "10.5.0.0/28")
+	c := newCluster(t, 2, "", "10.5.0.0/28")
 	n, had := c.nodes[0], make(map[string][]netip.Addr)
 	for i, owner := range []string{"default/a", "4c1d2e", "default/c"} {
 		had[owner], _ = n.add(i+1, owner)
@@ -622,7 +622,7 @@ func TestReboot(t *testing.T) {
 
 // TestLongAdoption: a node that adopts many blocks after a boot does so in several syncs, between which containers can claim theirs.
 func TestLongAdoption(t *testing.T) {
-	c := newCluster(t, 1, datastore.PoolSpec{}, "10.5.0.0/24")
+	c := newCluster(t, 1, "", "10.5.0.0/24")
 	n := c.nodes[0]
 	var own netip.Addr // of default/a
 	for i, owner := range []string{"", "", "default/a", "default/b", "default/c", "default/d"} {
@@ -654,7 +654,7 @@ func TestLongAdoption(t *testing.T) {
 
 // TestConflict: the agent reports a container that uses another node's address.
 func TestConflict(t *testing.T) {
-	c := newCluster(t, 2, datastore.PoolSpec{}, "10.5.0.0/28")
+	c := newCluster(t, 2, "", "10.5.0.0/28")
 	a, err := c.nodes[0].add(1, "default/a")
 	if err != nil {
 		t.Fatal(err)
@@ -666,6 +666,33 @@ func TestConflict(t *testing.T) {
 	}
 }
 
+// TestPoolCreatedAgain: a pool has the names of the records of an earlier pool of its name. The node whose container has
+// the address takes the record over, no other node gets it, and the end of the earlier pool does not delete it.
+func TestPoolCreatedAgain(t *testing.T) {
+	const earlier = "earlier-uid"
+	c := newCluster(t, 2, "", "10.5.0.0/30") // one address
+	cidr, holder := netip.MustParsePrefix("10.5.0.2/32"), c.nodes[0]
+	if _, err := holder.Datastore.CreateBlock(t.Context(), datastore.BlockSpec{Pool: earlier, PoolName: "lan", CIDR: cidr, Node: holder.Node, InUse: true}); err != nil {
+		t.Fatal(err)
+	}
+	holder.ledger.addrs[cidr.Addr()] = use{owner: "default/a", container: 1}
+	if got, err := c.nodes[1].add(2, "default/b"); err == nil {
+		t.Errorf("another node gets %v", got)
+	}
+	c.sync()
+	taken := c.records()
+	if len(taken) != 1 || taken[0].Pool != uid || taken[0].Node != holder.Node || !taken[0].InUse {
+		t.Fatalf("after a sync: %+v", taken)
+	}
+
+	// The ledger still has the block in the earlier pool, where it is unused.
+	c.boot(holder)
+	holder.ledger.blocks[cidr] = BlockOnNode{CIDR: cidr, Claimed: true, Releasing: true, Revision: 1}
+	if _, err := holder.Sync(t.Context(), earlier); err != nil || len(holder.ledger.blocks) != 0 || !slices.Equal(c.records(), taken) {
+		t.Errorf("after the end of the earlier pool: %v, %+v, %+v", err, holder.ledger.blocks, c.records())
+	}
+}
+
 // ownBlocks permits what Kubernetes permits an agent: of the block of another node, it may only request the release.
 type ownBlocks struct {
 	Datastore
@@ -673,7 +700,7 @@ type ownBlocks struct {
 }
 
 func (d ownBlocks) UpdateBlock(ctx context.Context, b datastore.Block) (datastore.Block, error) {
-	old, err := d.Block(ctx, b.Pool, b.CIDR)
+	old, err := d.Block(ctx, b.PoolName, b.CIDR)
 	if err == nil && old.Node != "" && old.Node != d.node && b.Node != old.Node {
 		return datastore.Block{}, datastore.ErrForbidden
 	}
@@ -682,7 +709,7 @@ func (d ownBlocks) UpdateBlock(ctx context.Context, b datastore.Block) (datastor
 
 // TestForbidden: a recovery succeeds although this node may not take a block that another node has. It gets the block if it is unused there.
 func TestForbidden(t *testing.T) {
-	c := newCluster(t, 2, datastore.PoolSpec{}, "10.5.0.0/30") // one address
+	c := newCluster(t, 2, "", "10.5.0.0/30") // one address
 	if err := c.claim(0, ""); err != nil {
 		t.Fatal(err)
 	}
@@ -701,7 +728,7 @@ func TestForbidden(t *testing.T) {
 
 // TestDeletedPool: the unused blocks of a deleted pool are released, also after a boot.
 func TestDeletedPool(t *testing.T) {
-	c := newCluster(t, 2, datastore.PoolSpec{}, "10.5.0.0/24")
+	c := newCluster(t, 2, "", "10.5.0.0/24")
 	for i, n := range c.nodes {
 		if _, err := n.add(i+1, "default/a"); err != nil {
 			t.Fatal(err)
@@ -732,7 +759,7 @@ func (s *savedBlocks) SetBlocks(_ string, blocks []netip.Prefix) bool { s.all = 
 
 // TestOldList: Sync has no errors if the cache is behind, and releases no block that the node would use after a boot without the datastore.
 func TestOldList(t *testing.T) {
-	c := newCluster(t, 1, datastore.PoolSpec{}, "10.5.0.0/24")
+	c := newCluster(t, 1, "", "10.5.0.0/24")
 	n, saved := c.nodes[0], new(savedBlocks)
 	var cached []datastore.Block
 	n.Cached, n.Store = func() ([]datastore.Block, bool) { return cached, true }, saved
@@ -767,7 +794,7 @@ func (fullDisk) SetBlocks(string, []netip.Prefix) bool { return false }
 
 // TestFullDisk: a node that cannot save its blocks claims more, but releases none.
 func TestFullDisk(t *testing.T) {
-	c := newCluster(t, 1, datastore.PoolSpec{}, "10.5.0.0/24")
+	c := newCluster(t, 1, "", "10.5.0.0/24")
 	n := c.nodes[0]
 	n.Store = fullDisk{}
 	if _, err := n.add(1, "default/a"); err != nil {

@@ -3,7 +3,6 @@ package block
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"fmt"
 	"math/rand/v2"
 	"net/netip"
@@ -14,6 +13,7 @@ import (
 	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/ipam/datastore/datastoretest"
+	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
 )
 
 // memLedger is a ledger in memory that behaves as the comments of Ledger describe.
@@ -200,19 +200,29 @@ type testNode struct {
 
 const uid = "pool-uid"
 
-// newCluster creates a pool with one subnet in each range set. It is flat by default.
-func newCluster(t *testing.T, nodes int, spec datastore.PoolSpec, subnets ...string) *cluster {
+// newCluster creates a pool with one subnet of each family, and the other fields of spec, which is YAML. The first address of a
+// flat subnet is its gateway.
+func newCluster(t *testing.T, nodes int, spec string, subnets ...string) *cluster {
 	t.Helper()
 	c := &cluster{T: t, now: time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC), db: datastoretest.NewFake()}
-	spec.Mode = cmp.Or(spec.Mode, datastore.Flat)
+	p := datastoretest.Pool("lan", spec)
+	p.UID = uid
 	for _, s := range subnets {
-		spec.Ranges = append(spec.Ranges, []json.RawMessage{json.RawMessage(`{"subnet": "` + s + `"}`)})
+		subnet, r := netip.MustParsePrefix(s), v1alpha1.Range{Subnet: v1alpha1.CIDR(s)}
+		if !p.IsRouted() {
+			r.Gateway = v1alpha1.IP(subnet.Addr().Next().String())
+		}
+		if addresses := (&v1alpha1.Addresses{Ranges: []v1alpha1.Range{r}}); subnet.Addr().Is4() {
+			p.Spec.IPv4 = addresses
+		} else {
+			p.Spec.IPv6 = addresses
+		}
 	}
-	pool, err := datastore.Pool{Meta: datastore.Meta{Name: "lan", UID: uid}, PoolSpec: spec}.IPAM()
+	pool, err := p.IPAM()
 	if err != nil {
 		t.Fatal(err)
 	}
-	c.pool = Pool{Pool: pool, Quota: spec.Quota}
+	c.pool = Pool{Pool: pool, Quota: p.Spec.Quota.Total}
 	random := rand.New(rand.NewPCG(1, 2))
 	for i := range nodes {
 		n, name := &testNode{}, fmt.Sprint("node-", i+1)

@@ -258,8 +258,11 @@ func (m *Manager) list(ctx context.Context, s datastore.Selector) ([]datastore.B
 }
 
 // read returns the record of a block; zero if there is none.
-func (m *Manager) read(ctx context.Context, poolUID string, cidr netip.Prefix) (datastore.Block, error) {
-	r, err := m.Datastore.Block(ctx, poolUID, cidr)
+//
+// If a pool is deleted and created again, the two share the names of their records. So the record may be of the earlier
+// pool. The rules of decide apply to it as to any other: the ledger allocates from neither pool without the record.
+func (m *Manager) read(ctx context.Context, p Pool, cidr netip.Prefix) (datastore.Block, error) {
+	r, err := m.Datastore.Block(ctx, p.Name, cidr)
 	if errors.Is(err, datastore.ErrNotFound) {
 		return datastore.Block{}, nil
 	}
@@ -300,17 +303,17 @@ func (m *Manager) save(poolUID string, ledgerBlocks []BlockOnNode, records map[n
 // reconcile compares a block in the ledger with its record, and performs the next step. r is the record if the caller
 // has it. mayRelease: the block may be released, because the BlockStore does not have it any more.
 func (m *Manager) reconcile(ctx context.Context, p Pool, l BlockOnNode, r datastore.Block, surplus, recovering, mayRelease bool) (err error) {
-	if r.Revision == 0 {
-		if r, err = m.read(ctx, p.UID, l.CIDR); err != nil {
+	switch deleted := len(p.RangeSets) == 0; {
+	case deleted && l.InUse > 0:
+		return nil // the blocks of a deleted pool are released when they are unused
+	case deleted:
+		// Only a record that was listed by the UID is this pool's: one of the same name may belong to its successor.
+		p.Name = r.PoolName
+		surplus = surplus || !l.Claimed // the ledger does not have the block: delete its record immediately
+	case r.Revision == 0:
+		if r, err = m.read(ctx, p, l.CIDR); err != nil {
 			return err
 		}
-	}
-	if len(p.RangeSets) == 0 {
-		// The pool was deleted. Its blocks are released when they are unused.
-		if l.InUse > 0 {
-			return nil
-		}
-		surplus = surplus || !l.Claimed // the ledger does not have the block: delete its record immediately
 	}
 	want := m.spec(p, l.CIDR, l.Owner)
 	want.InUse, want.MAC = l.InUse > 0, l.MAC
@@ -341,7 +344,7 @@ func (m *Manager) reconcile(ctx context.Context, p Pool, l BlockOnNode, r datast
 			}
 		}
 		m.refused = true
-		return m.conflict(ctx, l, r)
+		return m.conflict(ctx, p, l, r)
 	case stepRelease:
 		if !mayRelease {
 			return nil
@@ -353,23 +356,23 @@ func (m *Manager) reconcile(ctx context.Context, p Pool, l BlockOnNode, r datast
 		}
 		return m.Ledger.RemoveBlock(ctx, p.UID, l.CIDR)
 	case stepConflict:
-		return m.conflict(ctx, l, r)
+		return m.conflict(ctx, p, l, r)
 	}
 	return nil
 }
 
 // conflict reports that containers of this node use another node's block r, and removes it from the ledger.
-func (m *Manager) conflict(ctx context.Context, l BlockOnNode, r datastore.Block) error {
+func (m *Manager) conflict(ctx context.Context, p Pool, l BlockOnNode, r datastore.Block) error {
 	m.Notify(Conflict, r.BlockSpec)
 	if !l.Claimed {
 		return nil
 	}
-	return m.Ledger.RemoveBlock(ctx, r.Pool, r.CIDR)
+	return m.Ledger.RemoveBlock(ctx, p.UID, r.CIDR)
 }
 
 // spec returns the specification of a block that this node holds.
 func (m *Manager) spec(p Pool, cidr netip.Prefix, owner string) datastore.BlockSpec {
-	s := datastore.BlockSpec{Pool: p.UID, CIDR: cidr, Node: m.Node, Ledger: m.ledgerID}
+	s := datastore.BlockSpec{Pool: p.UID, PoolName: p.Name, CIDR: cidr, Node: m.Node, Ledger: m.ledgerID}
 	if cidr.IsSingleIP() {
 		s.Owner = owner
 	}
@@ -403,7 +406,7 @@ func (m *Manager) claimBlock(ctx context.Context, l BlockOnNode, read datastore.
 // release releases a block, unless a container has allocated an address from it since.
 func (m *Manager) release(ctx context.Context, p Pool, l BlockOnNode, r datastore.Block) error {
 	if l.Claimed {
-		if ok, err := m.Ledger.StopAllocating(ctx, r.Pool, r.CIDR); err != nil || !ok {
+		if ok, err := m.Ledger.StopAllocating(ctx, p.UID, r.CIDR); err != nil || !ok {
 			return err
 		}
 	}
@@ -415,13 +418,13 @@ func (m *Manager) release(ctx context.Context, p Pool, l BlockOnNode, r datastor
 		return err
 	}
 	m.Notify(Released, r.BlockSpec)
-	return m.Ledger.RemoveBlock(ctx, r.Pool, r.CIDR)
+	return m.Ledger.RemoveBlock(ctx, p.UID, r.CIDR)
 }
 
 // deleteOrReserve deletes the record of a block or, in a sticky pool, reserves the block for its last owner.
 func deleteOrReserve(ctx context.Context, d Datastore, p ipam.Pool, r datastore.Block, owner string, now time.Time) (err error) {
 	if p.IsSticky(owner) {
-		r.BlockSpec = datastore.BlockSpec{Pool: r.Pool, CIDR: r.CIDR, Owner: owner, ReservedAt: now}
+		r.BlockSpec = datastore.BlockSpec{Pool: r.Pool, PoolName: r.PoolName, CIDR: r.CIDR, Owner: owner, ReservedAt: now}
 		_, err = d.UpdateBlock(ctx, r)
 	} else {
 		err = d.DeleteBlock(ctx, r)

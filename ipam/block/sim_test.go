@@ -11,7 +11,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/ipam/datastore/datastoretest"
 )
 
@@ -21,19 +20,19 @@ import (
 func TestSimulation(t *testing.T) {
 	for _, pool := range []struct {
 		name    string
-		spec    datastore.PoolSpec
+		spec    string
 		subnets []string
 	}{
-		{"IPv4", datastore.PoolSpec{}, []string{"10.5.0.0/28"}},
-		{"IPv6", datastore.PoolSpec{}, []string{"fd00::/124"}},
-		{"dual stack", datastore.PoolSpec{}, []string{"10.5.0.0/28", "fd00::/64"}},
-		{"blocks of four", datastore.PoolSpec{BlockSize: 30, BlockSizeIPv6: 126}, []string{"10.5.0.0/28", "fd00::/123"}},
-		{"sticky, preferred", datastore.PoolSpec{Sticky: "preferred"}, []string{"10.5.0.0/28"}},
-		{"sticky, required", datastore.PoolSpec{Sticky: "required"}, []string{"10.5.0.0/28", "fd00::/124"}},
-		{"quota", datastore.PoolSpec{Quota: 12}, []string{"10.5.0.0/24"}},
-		{"quota, dual stack", datastore.PoolSpec{Quota: 24}, []string{"10.5.0.0/24", "fd00::/64"}},
-		{"quota, sticky", datastore.PoolSpec{Quota: 12, Sticky: "preferred"}, []string{"10.5.0.0/24"}},
-		{"routed", datastore.PoolSpec{Mode: datastore.Routed, BlockSize: 29, BlockSizeIPv6: 125}, []string{"10.5.0.0/26", "fd00::/64"}},
+		{"IPv4", "", []string{"10.5.0.0/28"}},
+		{"IPv6", "", []string{"fd00::/124"}},
+		{"dual stack", "", []string{"10.5.0.0/28", "fd00::/64"}},
+		{"blocks of four", "blockSize: {ipv4: 30, ipv6: 126}", []string{"10.5.0.0/28", "fd00::/123"}},
+		{"sticky, preferred", "sticky: Preferred", []string{"10.5.0.0/28"}},
+		{"sticky, required", "sticky: Required", []string{"10.5.0.0/28", "fd00::/124"}},
+		{"quota", "quota: {total: 12}", []string{"10.5.0.0/24"}},
+		{"quota, dual stack", "quota: {total: 24}", []string{"10.5.0.0/24", "fd00::/64"}},
+		{"quota, sticky", "quota: {total: 12}, sticky: Preferred", []string{"10.5.0.0/24"}},
+		{"routed", "mode: Routed, blockSize: {ipv4: 29, ipv6: 125}", []string{"10.5.0.0/26", "fd00::/64"}},
 	} {
 		t.Run(pool.name, func(t *testing.T) {
 			for seed := range uint64(20) {

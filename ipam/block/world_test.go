@@ -364,7 +364,7 @@ func (r record) unpack() datastore.Block {
 	if r.rev == 0 {
 		return datastore.Block{}
 	}
-	b := datastore.Block{Meta: datastore.Meta{Revision: int64(r.rev)}, BlockSpec: datastore.BlockSpec{Pool: testPool, CIDR: testCIDR,
+	b := datastore.Block{Meta: datastore.Meta{Revision: int64(r.rev)}, BlockSpec: datastore.BlockSpec{Pool: testPool, PoolName: "p", CIDR: testCIDR,
 		Node: testNodes[r.node], Ledger: ledgers[r.ledger], Owner: owners[r.owner]}}
 	if r.node == 0 {
 		b.ReservedAt = testTime

@@ -45,7 +45,7 @@ func (c *Client) WaitNetwork(ctx context.Context, name string, masquerade bool) 
 		case networks == nil:
 			reason = "no agent has run on this node since it started; " + agentHint
 		case !known:
-			reason = "the agent does not serve it; see: underlayctl network list"
+			reason = "the agent does not serve it; see: underlayctl get networks"
 		case reason == "":
 			reason = "the agent has not finished"
 		}

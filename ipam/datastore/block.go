@@ -1,12 +1,18 @@
 package datastore
 
 import (
+	"context"
+	"encoding/json"
 	"net"
 	"net/netip"
+	"strconv"
 	"strings"
 	"time"
 
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+
 	"github.com/underlay-cni/underlay/ipam"
+	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
 )
 
 // NodeID identifies a node across reboots: the name of the Kubernetes Node, or else the UUID of the hardware or the
@@ -20,10 +26,11 @@ type Block struct {
 	BlockSpec
 }
 
-// BlockSpec is the specification of a block.
+// BlockSpec is a v1alpha1.IPBlockSpec with parsed values. It is comparable.
 type BlockSpec struct {
-	// Pool is the UID of the pool.
-	Pool string `json:"poolUID"`
+	// Pool is the UID of the pool, and PoolName its name.
+	Pool     string `json:"poolUID"`
+	PoolName string `json:"pool"`
 	// CIDR of the block. Its prefix length is the pool's block size: by default a single address in a flat pool.
 	CIDR netip.Prefix `json:"cidr"`
 	// Node that holds the block; "" if the block is reserved for Owner.
@@ -46,32 +53,102 @@ type BlockSpec struct {
 	ReleaseRequestedAt time.Time `json:"releaseRequestedAt,omitzero"`
 }
 
-// BlockName returns the name of the object of a block: the UID of the pool, a dash, and the CIDR in a form that is valid as
-// a Kubernetes name, such as 10.5.0.64-26 or fd00--40-122.
+// BlockName returns the name of the object of a block: the name of the pool, a dash and the address, and the prefix length
+// if the block has several addresses. Examples are lan-192.0.2.5, pods-10.5.0.64-26 and
+// lan-2001-0db8-0000-0000-0000-0000-0000-0005: a name of Kubernetes has no colon, and does not end with a dash.
 func BlockName(pool string, cidr netip.Prefix) string {
-	return pool + "-" + strings.NewReplacer(":", "-", "/", "-").Replace(cidr.String())
+	name := pool + "-" + strings.ReplaceAll(cidr.Addr().StringExpanded(), ":", "-")
+	if !cidr.IsSingleIP() {
+		name += "-" + strconv.Itoa(cidr.Bits())
+	}
+	return name
 }
 
-// Validate checks a specification. Errors are *ipam.FieldError with a path that begins with "block".
-func (s BlockSpec) Validate() error {
-	single := s.CIDR.IsSingleIP()
-	switch {
-	case s.Pool == "":
-		return ipam.FieldErrorf("block.poolUID", "is missing")
-	case !s.CIDR.IsValid() || s.CIDR.Masked() != s.CIDR || s.CIDR.Addr().Is4In6():
-		return ipam.FieldErrorf("block.cidr", "%q is not an aligned prefix", s.CIDR)
-	case s.Node == "" && s.Owner == "":
-		return ipam.FieldErrorf("block.node", "is missing, and so is the owner that the block is reserved for")
-	case s.Owner != "" && !single:
-		return ipam.FieldErrorf("block.owner", "is only allowed for a block of one address, not for %s", s.CIDR)
-	case s.MAC != "" && !single:
-		return ipam.FieldErrorf("block.mac", "is only allowed for a block of one address, not for %s", s.CIDR)
+var blocks = converter[Block]{BlockKind,
+	func(b Block) Object {
+		return Object{Kind: BlockKind, Meta: b.Meta, Labels: map[string]string{v1alpha1.PoolLabel: b.PoolName}, Spec: encode(v1alpha1.IPBlockSpec{
+			Pool: v1alpha1.Name(b.PoolName), PoolUID: b.Pool, CIDR: v1alpha1.CIDR(b.CIDR.String()), Node: string(b.Node), Ledger: b.Ledger,
+			Owner: b.Owner, InUse: b.InUse, MAC: v1alpha1.MAC(b.MAC), ReservedAt: microTime(b.ReservedAt), ReleaseRequestedAt: microTime(b.ReleaseRequestedAt),
+		})}
+	},
+	func(o Object) (Block, error) {
+		var s v1alpha1.IPBlockSpec
+		if err := json.Unmarshal(o.Spec, &s); err != nil { // an agent of a newer version may write more fields
+			return Block{}, err
+		}
+		cidr, err := netip.ParsePrefix(string(s.CIDR))
+		if err != nil {
+			return Block{}, ipam.FieldErrorf("spec.cidr", "%q is not a prefix", s.CIDR)
+		}
+		b := Block{o.Meta, BlockSpec{
+			Pool: s.PoolUID, PoolName: string(s.Pool), CIDR: cidr, Node: NodeID(s.Node), Ledger: s.Ledger,
+			Owner: s.Owner, InUse: s.InUse, MAC: string(s.MAC), ReservedAt: timeOf(s.ReservedAt), ReleaseRequestedAt: timeOf(s.ReleaseRequestedAt),
+		}}
+		return b, b.check()
+	},
+}
+
+func microTime(t time.Time) *metav1.MicroTime {
+	if t.IsZero() {
+		return nil
 	}
-	if _, err := net.ParseMAC(s.MAC); s.MAC != "" && err != nil {
-		return ipam.FieldErrorf("block.mac", "%q is not a MAC address", s.MAC)
+	return &metav1.MicroTime{Time: t}
+}
+
+func timeOf(t *metav1.MicroTime) time.Time {
+	if t == nil {
+		return time.Time{}
+	}
+	return t.UTC()
+}
+
+// check returns a *ipam.FieldError if the block protocol cannot rely on the block. Agents write blocks to etcd without
+// admission.
+func (b Block) check() error {
+	single := b.CIDR.IsSingleIP()
+	_, macErr := net.ParseMAC(b.MAC)
+	switch name := BlockName(b.PoolName, b.CIDR); {
+	case b.Pool == "":
+		return ipam.FieldErrorf("spec.poolUID", "is missing")
+	case b.CIDR.Masked() != b.CIDR || b.CIDR.Addr().Is4In6():
+		return ipam.FieldErrorf("spec.cidr", "%q is not an aligned prefix", b.CIDR)
+	case b.Node == "" && b.Owner == "":
+		return ipam.FieldErrorf("spec.node", "is missing, and so is the owner that the block is reserved for")
+	case b.Owner != "" && !single:
+		return ipam.FieldErrorf("spec.owner", "is only allowed for a block of one address, not for %s", b.CIDR)
+	case b.MAC != "" && !single:
+		return ipam.FieldErrorf("spec.mac", "is only allowed for a block of one address, not for %s", b.CIDR)
+	case b.MAC != "" && macErr != nil:
+		return ipam.FieldErrorf("spec.mac", "%q is not a MAC address", b.MAC)
+	case b.Name != name:
+		return ipam.FieldErrorf("metadata.name", "must be %q", name)
 	}
 	return nil
 }
+
+// Block reads the record of a block, by the name of its pool. It may be that of an earlier pool of this name. If there is
+// none, the error is ErrNotFound.
+func (c Client) Block(ctx context.Context, pool string, cidr netip.Prefix) (Block, error) {
+	return blocks.get(ctx, c, BlockName(pool, cidr))
+}
+
+// Blocks returns the selected blocks.
+func (c Client) Blocks(ctx context.Context, s Selector) ([]Block, error) {
+	return blocks.list(ctx, c, s)
+}
+
+// CreateBlock creates the record of a block.
+func (c Client) CreateBlock(ctx context.Context, s BlockSpec) (Block, error) {
+	return blocks.write(ctx, Block{Meta{Name: BlockName(s.PoolName, s.CIDR)}, s}, c.Backend.Create)
+}
+
+// UpdateBlock updates a block. The error is ErrConflict unless it is still at b.UID and b.Revision.
+func (c Client) UpdateBlock(ctx context.Context, b Block) (Block, error) {
+	return blocks.write(ctx, b, c.Backend.Update)
+}
+
+// DeleteBlock deletes a block. The error is ErrConflict unless it is still at b.UID and b.Revision.
+func (c Client) DeleteBlock(ctx context.Context, b Block) error { return blocks.delete(ctx, c, b) }
 
 // OverQuota reports whether a new block exceeds the quota of its pool. It counts the block and all older ones, including
 // reserved blocks; so if two nodes create the last block at the same time, the older one stays. blocks are the blocks of the

@@ -9,13 +9,15 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
 )
 
 // firstDelay and maxDelay limit the exponential backoff.
 const firstDelay, maxDelay = time.Second, 30 * time.Second
 
-// Cache keeps copies of pools, networks, nodes and selected blocks, updated by watches. The copies may be out of
-// date. Callers must not modify them.
+// Cache keeps copies of all pools, networks and nodes, and of selected blocks and states of nodes, updated by watches. The
+// copies may be out of date. Callers must not modify them.
 type Cache struct {
 	backend  Backend
 	pools    *collection[Pool]
@@ -23,9 +25,8 @@ type Cache struct {
 	nodes    *collection[Node]
 
 	mu          sync.Mutex
-	selected    map[string][]Selector // by user
-	blocks      map[Selector]*collection[Block]
-	stop        map[Selector]context.CancelFunc
+	blocks      selection[Block]
+	nodeStates  selection[NodeState]
 	ctx         context.Context // of Run; nil while it does not run
 	running     sync.WaitGroup
 	subscribers []chan struct{}
@@ -33,8 +34,9 @@ type Cache struct {
 
 // NewCache returns a cache that is empty until Run is called.
 func NewCache(b Backend) *Cache {
-	c := &Cache{backend: b, selected: make(map[string][]Selector), blocks: make(map[Selector]*collection[Block]), stop: make(map[Selector]context.CancelFunc)}
+	c := &Cache{backend: b}
 	c.pools, c.networks, c.nodes = newCollection(c, pools, Selector{}), newCollection(c, networks, Selector{}), newCollection(c, nodes, Selector{})
+	c.blocks, c.nodeStates = newSelection(c, blocks), newSelection(c, nodeStates)
 	return c
 }
 
@@ -45,52 +47,15 @@ func (c *Cache) Run(ctx context.Context) error {
 	c.running.Go(func() { c.pools.listAndWatch(ctx) })
 	c.running.Go(func() { c.networks.listAndWatch(ctx) })
 	c.running.Go(func() { c.nodes.listAndWatch(ctx) })
-	for s, blocks := range c.blocks {
-		c.startLocked(s, blocks)
-	}
+	c.blocks.startLocked()
+	c.nodeStates.startLocked()
 	c.mu.Unlock()
 	<-ctx.Done()
 	c.mu.Lock()
-	c.ctx = nil // SelectBlocks starts nothing from here on
+	c.ctx = nil // selections start nothing from here on
 	c.mu.Unlock()
 	c.running.Wait()
 	return context.Cause(ctx)
-}
-
-// SelectBlocks sets the selectors of the blocks that the cache keeps for a user, such as a task.
-func (c *Cache) SelectBlocks(user string, selectors ...Selector) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if slices.Equal(c.selected[user], selectors) {
-		return
-	}
-	c.selected[user] = selectors
-	all := slices.Concat(slices.Collect(maps.Values(c.selected))...)
-	for s := range c.blocks {
-		if slices.Contains(all, s) {
-			continue
-		}
-		if stop := c.stop[s]; stop != nil {
-			stop()
-		}
-		delete(c.stop, s)
-		delete(c.blocks, s)
-	}
-	for _, s := range selectors {
-		if c.blocks[s] == nil {
-			c.blocks[s] = newCollection(c, blocks, s)
-			c.startLocked(s, c.blocks[s])
-		}
-	}
-}
-
-func (c *Cache) startLocked(s Selector, blocks *collection[Block]) {
-	if c.ctx == nil {
-		return
-	}
-	var ctx context.Context
-	ctx, c.stop[s] = context.WithCancel(c.ctx)
-	c.running.Go(func() { blocks.listAndWatch(ctx) })
 }
 
 // Pools returns all pools, sorted by name.
@@ -102,16 +67,86 @@ func (c *Cache) Networks() []Network { return c.networks.all() }
 // Nodes returns all nodes, sorted by name.
 func (c *Cache) Nodes() []Node { return c.nodes.all() }
 
+// SelectBlocks sets the selectors of the blocks that the cache keeps for a user, such as a task.
+func (c *Cache) SelectBlocks(user string, selectors ...Selector) { c.blocks.set(user, selectors) }
+
 // Blocks returns the blocks of a selector that was passed to SelectBlocks, sorted by name. ok is false until the first
 // list is complete.
-func (c *Cache) Blocks(s Selector) (all []Block, ok bool) {
-	c.mu.Lock()
-	blocks := c.blocks[s]
-	c.mu.Unlock()
-	if blocks == nil || !blocks.state().listed {
+func (c *Cache) Blocks(s Selector) (all []Block, ok bool) { return c.blocks.get(s) }
+
+// SelectNodeStates is SelectBlocks for the states of nodes. An agent selects its own by name.
+func (c *Cache) SelectNodeStates(user string, selectors ...Selector) {
+	c.nodeStates.set(user, selectors)
+}
+
+// NodeStates is Blocks for the states of nodes.
+func (c *Cache) NodeStates(s Selector) (all []NodeState, ok bool) { return c.nodeStates.get(s) }
+
+// selection has a collection for each selector that a user of the cache has set. Cache.mu protects it.
+type selection[T interface{ meta() Meta }] struct {
+	cache       *Cache
+	converter   converter[T]
+	byUser      map[string][]Selector
+	collections map[Selector]*collection[T]
+	stop        map[Selector]context.CancelFunc
+}
+
+func newSelection[T interface{ meta() Meta }](c *Cache, k converter[T]) selection[T] {
+	return selection[T]{c, k, make(map[string][]Selector), make(map[Selector]*collection[T]), make(map[Selector]context.CancelFunc)}
+}
+
+func (s selection[T]) set(user string, selectors []Selector) {
+	s.cache.mu.Lock()
+	defer s.cache.mu.Unlock()
+	if slices.Equal(s.byUser[user], selectors) {
+		return
+	}
+	s.byUser[user] = selectors
+	all := slices.Concat(slices.Collect(maps.Values(s.byUser))...)
+	for selector := range s.collections {
+		if slices.Contains(all, selector) {
+			continue
+		}
+		if stop := s.stop[selector]; stop != nil {
+			stop()
+		}
+		delete(s.stop, selector)
+		delete(s.collections, selector)
+	}
+	for _, selector := range selectors {
+		if s.collections[selector] == nil {
+			s.collections[selector] = newCollection(s.cache, s.converter, selector)
+		}
+	}
+	s.startLocked()
+}
+
+// startLocked starts the watches that do not run yet, if the cache runs.
+func (s selection[T]) startLocked() {
+	for selector, c := range s.collections {
+		if s.cache.ctx != nil && s.stop[selector] == nil {
+			var ctx context.Context
+			ctx, s.stop[selector] = context.WithCancel(s.cache.ctx)
+			s.cache.running.Go(func() { c.listAndWatch(ctx) })
+		}
+	}
+}
+
+func (s selection[T]) get(selector Selector) (all []T, ok bool) {
+	s.cache.mu.Lock()
+	c := s.collections[selector]
+	s.cache.mu.Unlock()
+	if c == nil || !c.state().listed {
 		return nil, false
 	}
-	return blocks.all(), true
+	return c.all(), true
+}
+
+func (s selection[T]) statesLocked() (all []state) {
+	for _, c := range s.collections {
+		all = append(all, c.state())
+	}
+	return all
 }
 
 // CacheStatus describes whether a cache is complete and up to date.
@@ -127,10 +162,7 @@ type CacheStatus struct {
 // Status returns the status of the cache.
 func (c *Cache) Status() CacheStatus {
 	c.mu.Lock()
-	states := []state{c.pools.state(), c.networks.state(), c.nodes.state()}
-	for _, blocks := range c.blocks {
-		states = append(states, blocks.state())
-	}
+	states := slices.Concat([]state{c.pools.state(), c.networks.state(), c.nodes.state()}, c.blocks.statesLocked(), c.nodeStates.statesLocked())
 	c.mu.Unlock()
 	out := CacheStatus{Synced: true}
 	for _, s := range states {
@@ -144,8 +176,8 @@ func (c *Cache) Status() CacheStatus {
 }
 
 // Subscribe returns a channel that receives a value after objects or the status of the cache have changed. Several changes
-// may be combined in one value. A change of a pool's status or of InUse of a block sends none, because all nodes would wake up for it.
-// Every change of the blocks that are selected by their node does.
+// may be combined in one value. Some changes send none, because all nodes would wake up for them: that of the status of a
+// pool or a network, but for its VNI, and that of InUse of a block, unless the block is selected by its node.
 func (c *Cache) Subscribe() <-chan struct{} {
 	trigger := make(chan struct{}, 1)
 	c.mu.Lock()
@@ -264,8 +296,7 @@ func (c *collection[T]) replace(l List, err error) {
 	}
 }
 
-// apply stores changed objects. changed is false if only revisions, statuses or InUse differ: the revision of a Kubernetes Node
-// changes every few minutes, and the others with the containers of any node.
+// apply stores changed objects. changed is false if nothing has changed that subscribers wait for.
 func (c *collection[T]) apply(events []Event) (changed bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -279,15 +310,30 @@ func (c *collection[T]) apply(events []Event) (changed bool) {
 			c.setLocked(e.Object, c.objects)
 		}
 		current, exists := c.objects[e.Name]
-		if b, ok := any(&old).(*Block); ok {
-			b.InUse = any(current).(Block).InUse
-		}
-		before, after := c.encode(old), c.encode(current)
-		before.Revision, before.Status = after.Revision, after.Status
-		changed = changed || c.selector.Node != "" || existed != exists || invalid != len(c.invalid) || !reflect.DeepEqual(before, after)
+		changed = changed || c.selector.Node != "" || existed != exists || invalid != len(c.invalid) ||
+			!reflect.DeepEqual(significant(old), significant(current))
 		c.sorted = nil
 	}
 	return changed
+}
+
+// significant returns an object without the fields that change with the containers of any node.
+func significant(o any) any {
+	switch o := o.(type) {
+	case Pool:
+		o.Revision, o.Status = 0, v1alpha1.IPPoolStatus{}
+		return o
+	case Network:
+		o.Revision, o.Status = 0, v1alpha1.NetworkStatus{VNI: v1alpha1.VNI(o.VNI())}
+		return o
+	case Block:
+		o.Revision, o.Generation, o.InUse = 0, 0, false
+		return o
+	case Node:
+		o.Revision = 0
+		return o
+	}
+	return o
 }
 
 // setLocked stores one object. If it is invalid, setLocked keeps the version in before.

@@ -2,7 +2,6 @@ package datastore_test
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"math/rand/v2"
@@ -35,7 +34,7 @@ func run(t *testing.T, b datastore.Backend) *datastore.Cache {
 }
 
 func spec(i int, node datastore.NodeID) datastore.BlockSpec {
-	return datastore.BlockSpec{Pool: "u", CIDR: netip.PrefixFrom(netip.AddrFrom4([4]byte{10, 5, byte(i >> 8), byte(i)}), 32), Node: node}
+	return datastore.BlockSpec{Pool: "u", PoolName: "lan", CIDR: netip.PrefixFrom(netip.AddrFrom4([4]byte{10, 5, byte(i >> 8), byte(i)}), 32), Node: node}
 }
 
 func claim(t *testing.T, c datastore.Client, i int, node datastore.NodeID) datastore.Block {
@@ -91,38 +90,28 @@ func TestCache(t *testing.T) {
 
 var cmpNetip = cmp.Comparer(func(a, b netip.Prefix) bool { return a == b })
 
-// TestCacheTrigger: a write that changes no relevant field, as is common for Kubernetes
-// Nodes, does not trigger a notification. Neither does the status of a pool, or whether a block is in use.
+// TestCacheTrigger: what changes often wakes no other agent: the epoch of a node, the status of a pool, or whether a block
+// is in use.
 func TestCacheTrigger(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		b := datastoretest.NewFake()
 		client := datastore.Client{Backend: b}
-		n, err := client.CreateNode(t.Context(), "a", datastore.NodeSpec{Epoch: 1})
-		if err != nil {
-			t.Fatal(err)
-		}
-		c := run(t, b)
+		c, own := run(t, b), datastore.Selector{Name: "a"}
+		c.SelectNodeStates("test", own)
 		synctest.Wait()
 		changes := c.Subscribe()
-		for _, epoch := range []int64{1, 2} {
-			n.Epoch = epoch
-			if n, err = client.UpdateNode(t.Context(), n); err != nil {
+		for want, node := range []datastore.NodeID{"ab", "a"} {
+			if err := client.SetEpoch(t.Context(), node, 1); err != nil {
 				t.Fatal(err)
 			}
 			synctest.Wait()
-			if len(changes) != int(epoch)-1 {
-				t.Errorf("epoch %d: %d triggers", epoch, len(changes))
-			}
-			if got := c.Nodes(); len(got) != 1 || got[0].Revision != n.Revision {
-				t.Errorf("epoch %d: %+v", epoch, got)
+			if got, _ := c.NodeStates(own); len(changes) != want || len(got) != want {
+				t.Errorf("epoch of node %s: %d triggers, %+v", node, len(changes), got)
 			}
 		}
 		<-changes
-		p, err := client.CreatePool(t.Context(), datastore.Pool{Meta: datastore.Meta{Name: "lan"}, PoolSpec: datastore.PoolSpec{Mode: datastore.Flat, Ranges: [][]json.RawMessage{{json.RawMessage(`{"subnet":"10.5.0.0/24"}`)}}}})
-		if err != nil {
-			t.Fatal(err)
-		}
+		p := datastoretest.PutPool(t, client, "lan", "ipv4: {ranges: [{subnet: 10.5.0.0/24}]}")
 		synctest.Wait()
 		<-changes
 		p.Status.Free = 7
@@ -139,7 +128,7 @@ func TestCacheTrigger(t *testing.T) {
 		synctest.Wait()
 		<-changes
 		block.InUse = true
-		block, err = client.UpdateBlock(t.Context(), block)
+		block, err := client.UpdateBlock(t.Context(), block)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -165,18 +154,18 @@ func TestCacheInvalid(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		b := datastoretest.NewFake()
-		o := create(t.Context(), t, b, datastore.Object{Kind: datastore.NetworkKind, Meta: datastore.Meta{Name: "a"}, Spec: []byte(`{"type":"segment","vni":7}`)})
+		o := create(t.Context(), t, b, datastore.Object{Kind: datastore.NetworkKind, Meta: datastore.Meta{Name: "a"}, Spec: []byte(`{"type":"Segment","segment":{"vni":7}}`)})
 		c := run(t, b)
 		synctest.Wait()
 		changes := c.Subscribe()
-		o.Spec = []byte(`{"type":"newer"}`)
+		o.Spec = []byte(`{"newer":true}`)
 		o, err := b.Update(t.Context(), o)
 		if err != nil {
 			t.Fatal(err)
 		}
 		for _, when := range []string{"after a change", "after another list"} {
 			synctest.Wait()
-			if got, s := c.Networks(), c.Status(); len(changes) != 1 || len(got) != 1 || got[0].VNI != 7 || len(s.Invalid) != 1 || s.Invalid[0].Name != "a" {
+			if got, s := c.Networks(), c.Status(); len(changes) != 1 || len(got) != 1 || got[0].VNI() != 7 || len(s.Invalid) != 1 || s.Invalid[0].Name != "a" {
 				t.Errorf("%s: %+v, %+v", when, got, s)
 			}
 			b.SetConnected(false)
@@ -186,7 +175,7 @@ func TestCacheInvalid(t *testing.T) {
 		if err := b.Delete(t.Context(), o); err != nil {
 			t.Fatal(err)
 		}
-		create(t.Context(), t, b, datastore.Object{Kind: datastore.NetworkKind, Meta: datastore.Meta{Name: "a"}, Spec: []byte(`{"type":"newer"}`)})
+		create(t.Context(), t, b, datastore.Object{Kind: datastore.NetworkKind, Meta: datastore.Meta{Name: "a"}, Spec: []byte(`{"newer":true}`)})
 		synctest.Wait()
 		if got := c.Networks(); len(got) != 0 {
 			t.Errorf("another object of the name: %+v", got)
@@ -245,7 +234,7 @@ func TestCacheFaults(t *testing.T) {
 						b.SetConnected(true)
 						time.Sleep(time.Minute)
 					}
-					block, err := client.Block(t.Context(), "u", spec(choose.IntN(20), "").CIDR)
+					block, err := client.Block(t.Context(), "lan", spec(choose.IntN(20), "").CIDR)
 					n := choose.IntN(30)
 					if i >= 200 {
 						n = 10 + choose.IntN(20)
@@ -311,7 +300,7 @@ func TestCacheBusy(t *testing.T) {
 		c := run(t, b)
 		synctest.Wait()
 		for i := range 100 {
-			if _, err := client.CreateNode(t.Context(), datastore.NodeID(fmt.Sprint(i)), datastore.NodeSpec{}); err != nil {
+			if err := client.SetNode(t.Context(), datastore.NodeID(fmt.Sprint(i)), datastore.NodeSpec{}); err != nil {
 				t.Fatal(err)
 			}
 			synctest.Wait()

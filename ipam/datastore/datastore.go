@@ -1,10 +1,11 @@
-// Package datastore keeps what the nodes of a cluster share: pools, networks, blocks
-// and nodes, as typed objects in etcd or as custom resources of Kubernetes.
+// Package datastore keeps what the nodes of a cluster share: the objects of package v1alpha1, in etcd or as custom
+// resources of Kubernetes.
 //
 //   - Each change is a compare-and-swap of one object at its revision. If the response is lost, the
 //     error is ErrOutcomeUnknown: the change may have been made, or be made later.
 //   - Get and List are linearizable. Watches and Cache may return old versions.
 //   - An object that cannot be decoded is reported as an InvalidObject, never as missing.
+//   - What can be decided from one object is not checked here. The API server refuses it, or package admission.
 //
 // The backends are in etcd and kubernetes. Package datastoretest has an in-memory one, and the tests that all of
 // them must pass. Package block implements the transfer of blocks between nodes.
@@ -12,9 +13,9 @@ package datastore
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
+	"strings"
 	"time"
 )
 
@@ -46,13 +47,23 @@ var (
 // Kind of an object.
 type Kind string
 
-// The four kinds of objects.
+// The kinds of package v1alpha1.
 const (
-	PoolKind    Kind = "pool"
-	NetworkKind Kind = "network"
-	BlockKind   Kind = "block"
-	NodeKind    Kind = "node"
+	PoolKind      Kind = "IPPool"
+	NetworkKind   Kind = "Network"
+	BlockKind     Kind = "IPBlock"
+	NodeKind      Kind = "NodeEndpoint"
+	NodeStateKind Kind = "NodeState"
+	BGPKind       Kind = "BGPConfiguration"
 )
+
+// Kinds returns all kinds, each before those that refer to it.
+func Kinds() []Kind {
+	return []Kind{PoolKind, NetworkKind, BGPKind, NodeKind, NodeStateKind, BlockKind}
+}
+
+// Resource returns the name of the kind in paths and keys, such as "ippools".
+func (k Kind) Resource() string { return strings.ToLower(string(k)) + "s" }
 
 // Meta identifies one version of an object.
 type Meta struct {
@@ -65,33 +76,13 @@ type Meta struct {
 	Revision int64 `json:"revision,omitempty"`
 	// Created orders objects of a kind by their age: smaller is older. If it is equal, the UID decides.
 	Created int64 `json:"created,omitempty"`
+	// Generation counts the changes of the specification, and the request to delete the object. It begins at 1.
+	Generation int64 `json:"generation,omitempty"`
 	// Deleting: deletion was requested. The object is deleted when nothing uses it.
 	Deleting bool `json:"deleting,omitempty"`
 }
 
 func (m Meta) meta() Meta { return m }
-
-// Object is the stored form of any kind.
-type Object struct {
-	Kind Kind
-	Meta
-	// Index has the fields that a Selector matches: Pool, Node and Owner of a block; zero for other kinds.
-	Index Selector
-	// Spec is the JSON object of a PoolSpec, NetworkSpec, BlockSpec or NodeSpec.
-	Spec json.RawMessage
-	// Status is written by the leader. Only pools have one.
-	Status json.RawMessage
-}
-
-// Selector selects objects of a kind. The zero value selects all.
-type Selector struct {
-	// Pool selects the blocks of the pool with this UID.
-	Pool string
-	// Node selects the blocks of a node.
-	Node NodeID
-	// Owner selects the blocks of an owner. It cannot be combined with Node.
-	Owner string
-}
 
 // List has the objects that matched a selector at one moment, sorted by name.
 type List struct {
@@ -113,10 +104,13 @@ type Backend interface {
 	Get(ctx context.Context, kind Kind, name string) (Object, error)
 	// List reads all selected objects, in pages if there are many.
 	List(ctx context.Context, kind Kind, s Selector) (List, error)
-	// Create creates an object, and returns it with its Meta. The error is ErrExists if the object exists.
+	// Create creates an object without a status, and returns it with its Meta. The error is ErrExists if the object exists.
 	Create(ctx context.Context, o Object) (Object, error)
-	// Update replaces an object. The error is ErrConflict unless it is still at o.UID and o.Revision.
+	// Update replaces the specification of an object, and its labels and annotations unless they are nil. It requests the
+	// deletion if Deleting is set. The error is ErrConflict unless the object is still at o.UID and o.Revision.
 	Update(ctx context.Context, o Object) (Object, error)
+	// UpdateStatus replaces the status of an object and nothing else, under the same condition.
+	UpdateStatus(ctx context.Context, o Object) (Object, error)
 	// Delete deletes an object. The error is ErrConflict unless it is still at o.UID and o.Revision.
 	Delete(ctx context.Context, o Object) error
 	// Watch calls f with all changes after a revision, in order, until ctx ends, f returns an error, or the
@@ -143,8 +137,7 @@ type Session interface {
 
 // InvalidObject is an object that cannot be decoded, because a newer version or a user has written it.
 type InvalidObject struct {
-	Kind Kind
-	Meta
+	Object
 	Err error
 }
 

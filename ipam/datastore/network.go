@@ -1,208 +1,256 @@
 package datastore
 
 import (
+	"cmp"
+	"context"
 	"fmt"
 	"slices"
-	"strings"
+
+	"k8s.io/utils/ptr"
 
 	"github.com/underlay-cni/underlay/ipam"
+	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
 )
 
-// Network defines how containers are connected. HostGW and VXLAN: how the nodes that hold blocks of a pool reach each
-// other. MACVLAN and IPVLAN: to which interface of the nodes pods are attached. Segment: one VXLAN L2 network over all
-// nodes that have attachments in it.
+// Network is a v1alpha1.Network. Its methods read the member of its type, and apply defaults if that is missing.
 type Network struct {
 	Meta
-	NetworkSpec
+	Spec   v1alpha1.NetworkSpec
+	Status v1alpha1.NetworkStatus
 }
 
-// Types of a network.
-const (
-	HostGW  = "hostgw"
-	VXLAN   = "vxlan"
-	Segment = "segment"
-	MACVLAN = "macvlan"
-	IPVLAN  = "ipvlan"
-)
-
-// linkModes are the modes of the pods' links, by the type of the network.
-var linkModes = map[string][]string{MACVLAN: {"bridge", "private", "vepa", "passthru", "source"}, IPVLAN: {"l2", "l3", "l3s"}}
-
-// NetworkSpec is the specification of a network, as written by users.
-type NetworkSpec struct {
-	// Tenant of the pool.
-	Tenant string `json:"tenant,omitempty"`
-	// Pool is the name of a pool of the same tenant; not needed for a segment.
-	Pool string `json:"pool,omitempty"`
-	// Type is HostGW, VXLAN, Segment, MACVLAN or IPVLAN.
-	Type string `json:"type"`
-	// Interface of the nodes that pods are attached to, and VLAN on it; required with MACVLAN and IPVLAN. Mode is that of
-	// the plugin; "" is its default.
-	Interface string `json:"interface,omitempty"`
-	VLAN      int    `json:"vlan,omitempty"`
-	Mode      string `json:"mode,omitempty"`
-	// Services are the ranges of Kubernetes Services, which pods reach by their node; only with MACVLAN and IPVLAN.
-	Services []string `json:"services,omitempty"`
-	// Guard: eBPF programs check what pods send, and enforce network policies.
-	Guard bool `json:"guard,omitempty"`
-	// AllowedAddresses are addresses and prefixes that pods may use besides their own; only with Guard.
-	AllowedAddresses []string `json:"allowedAddresses,omitempty"`
-	// AllowedMACs are MACs and prefixes of MACs that pods may use besides their own, and AllowedEtherTypes protocols
-	// besides ARP, IPv4 and IPv6; only with Guard, and MACVLAN or Segment.
-	AllowedMACs       []string `json:"allowedMACs,omitempty"`
-	AllowedEtherTypes []string `json:"allowedEtherTypes,omitempty"`
-	// AcceptRA: pods take addresses and routes from router advertisements; only with MACVLAN, and IPVLAN in mode l2.
-	AcceptRA bool `json:"acceptRA,omitempty"`
-	// Namespaces of Kubernetes whose pods may use the network by annotation; "*" is all of them.
-	Namespaces []string `json:"namespaces,omitempty"`
-	// VNI of a VXLAN or segment network, from 1 to ipam.MaxVNI and unique. 0: the leader allocates one, and the network is not
-	// in use until then.
-	VNI int `json:"vni,omitempty"`
-	// Port is the UDP port of VXLAN; default 8472.
-	Port int `json:"port,omitempty"`
-	// DirectRouting: nodes on the same subnet use routes without VXLAN.
-	DirectRouting bool `json:"directRouting,omitempty"`
-	// ViaRouters: nodes on other links are reached through the site's routers, which have routes to the nodes' blocks, by BGP or
-	// static ones; only with HostGW.
-	ViaRouters bool `json:"viaRouters,omitempty"`
-}
-
-// LoadNetwork reads a network as users write it: the keys of NetworkSpec, and "name".
-func LoadNetwork(text []byte) (Network, error) {
-	var n Network
-	var err error
-	if n.Name, err = loadDocument(text, "network", &n.NetworkSpec); err != nil {
-		return Network{}, err
-	}
-	return n, n.Validate()
+var networks = converter[Network]{NetworkKind,
+	func(n Network) Object {
+		return Object{Kind: NetworkKind, Meta: n.Meta, Spec: encode(n.Spec), Status: encode(n.Status)}
+	},
+	func(o Object) (Network, error) {
+		n := Network{Meta: o.Meta}
+		if err := decodeUserObject(o, &n.Spec, &n.Status); err != nil {
+			return n, err
+		}
+		_, err := ipam.ParseMACRanges("spec.guard.allowedMACs", ptr.Deref(n.Spec.Guard, v1alpha1.Guard{}).AllowedMACs)
+		return n, cmp.Or(err, checkSelector("spec.namespaceSelector", n.Spec.NamespaceSelector))
+	},
 }
 
 // IsRouted reports whether the nodes have routes to each other's blocks.
-func (s NetworkSpec) IsRouted() bool { return s.Type == HostGW || s.Type == VXLAN }
-
-// attaches reports whether pods get a link on an interface of the nodes.
-func (s NetworkSpec) attaches() bool { return s.Type == MACVLAN || s.Type == IPVLAN }
+func (n Network) IsRouted() bool {
+	return n.Spec.Type == v1alpha1.NetworkHostGW || n.Spec.Type == v1alpha1.NetworkVXLAN
+}
 
 // HasVNI reports whether packets of the network carry a VNI.
-func (s NetworkSpec) HasVNI() bool { return s.Type == VXLAN || s.Type == Segment }
-
-// Validate checks a specification by itself. Errors are *ipam.FieldError with a path that begins with "network".
-func (s NetworkSpec) Validate() error {
-	switch {
-	case !slices.Contains([]string{HostGW, VXLAN, Segment, MACVLAN, IPVLAN}, s.Type):
-		return ipam.FieldErrorf("network.type", "%q is none of %q, %q, %q, %q and %q", s.Type, MACVLAN, IPVLAN, HostGW, VXLAN, Segment)
-	case s.attaches() && s.Interface == "":
-		return ipam.FieldErrorf("network.interface", "is missing; set it to the interface of the nodes that pods are attached to")
-	case !s.attaches() && s.Interface != "" && s.Type != Segment:
-		return ipam.FieldErrorf("network.interface", "is not allowed with type %q; remove the key", s.Type)
-	case !s.attaches() && (s.VLAN != 0 || s.Mode != ""):
-		return ipam.FieldErrorf("network", "vlan and mode are not allowed with type %q; remove them", s.Type)
-	case s.Mode != "" && !slices.Contains(linkModes[s.Type], s.Mode):
-		return ipam.FieldErrorf("network.mode", "%q is none of %q", s.Mode, linkModes[s.Type])
-	case s.Guard && slices.Contains([]string{"passthru", "source", "l3", "l3s"}, s.Mode):
-		return ipam.FieldErrorf("network.guard", "is not supported with mode %s; use another mode", s.Mode)
-	case len(s.Services) > 0 && !s.Guard && s.Type == MACVLAN && s.Mode != "" && s.Mode != "bridge":
-		return ipam.FieldErrorf("network.services", "needs mode bridge or guard, and the mode is %s", s.Mode)
-	case !s.attaches() && len(s.Services) > 0:
-		return ipam.FieldErrorf("network.services", "is not allowed with type %q; remove the key", s.Type)
-	case s.AcceptRA && (!s.attaches() || s.Mode == "l3" || s.Mode == "l3s"):
-		return ipam.FieldErrorf("network.acceptRA", "needs type macvlan, or ipvlan in mode l2; remove the key")
-	case s.VLAN < 0 || s.VLAN > 4094:
-		return ipam.FieldErrorf("network.vlan", "%d is not between 1 and 4094", s.VLAN)
-	case len(s.Namespaces) > 0 && !s.attaches() && s.Type != Segment:
-		return ipam.FieldErrorf("network.namespaces", "is not allowed with type %q, which is for the primary network of pods; remove the key", s.Type)
-	case s.Tenant != "" && ipam.ValidateName("tenant", s.Tenant) != nil:
-		return ipam.ValidateName("network.tenant", s.Tenant)
-	case s.Pool == "" && s.Type != Segment:
-		return ipam.FieldErrorf("network.pool", "is missing; set it to the pool of the containers")
-	case s.VNI < 0 || s.VNI > ipam.MaxVNI:
-		return ipam.FieldErrorf("network.vni", "%d is not between 1 and %d", s.VNI, ipam.MaxVNI)
-	case s.Port < 0 || s.Port > 65535:
-		return ipam.FieldErrorf("network.port", "%d is not between 1 and 65535", s.Port)
-	case s.VNI != 0 && !s.HasVNI():
-		return ipam.FieldErrorf("network.vni", "is not allowed with type %q; remove the key", s.Type)
-	case s.Port != 0 && !s.HasVNI():
-		return ipam.FieldErrorf("network.port", "is not allowed with type %q; remove the key", s.Type)
-	case s.DirectRouting && s.Type != VXLAN:
-		return ipam.FieldErrorf("network.directRouting", "is not allowed with type %q; remove the key", s.Type)
-	case s.ViaRouters && s.Type != HostGW:
-		return ipam.FieldErrorf("network.viaRouters", "is not allowed with type %q; remove the key", s.Type)
-	}
-	if err := s.validateAllowed(); err != nil {
-		return err
-	}
-	_, err := ipam.ParsePrefixes("network.services", s.Services)
-	return err
+func (n Network) HasVNI() bool {
+	return n.Spec.Type == v1alpha1.NetworkVXLAN || n.Spec.Type == v1alpha1.NetworkSegment
 }
 
-// validateAllowed checks the keys that make exceptions to guard.
-func (s NetworkSpec) validateAllowed() error {
-	isMACVLAN := s.Type == MACVLAN || s.Type == Segment // pods are attached to a segment by macvlan
-	switch {
-	case len(s.AllowedAddresses) > 0 && !s.Guard:
-		return ipam.FieldErrorf("network.allowedAddresses", "needs guard; without it, pods may use any address")
-	case len(s.AllowedMACs) > 0 && !isMACVLAN:
-		return ipam.FieldErrorf("network.allowedMACs", "needs type macvlan or segment; remove the key")
-	case len(s.AllowedMACs) > 0 && !s.Guard:
-		return ipam.FieldErrorf("network.allowedMACs", "needs guard; set it, or remove the key")
-	case len(s.AllowedEtherTypes) > 0 && !isMACVLAN:
-		return ipam.FieldErrorf("network.allowedEtherTypes", "needs type macvlan or segment; remove the key")
-	case len(s.AllowedEtherTypes) > 0 && !s.Guard:
-		return ipam.FieldErrorf("network.allowedEtherTypes", "needs guard; without it, pods may use any protocol")
+// Pool returns the name of the pool; "" if the network has none.
+func (n Network) Pool() string { return string(ptr.Deref(n.Spec.IPAM, v1alpha1.IPAM{}).Pool) }
+
+// Tenant returns the tenant; "" for none.
+func (n Network) Tenant() string { return string(n.Spec.Tenant) }
+
+func (n Network) tunnel() v1alpha1.Tunnel {
+	if s := n.Spec.Segment; s != nil {
+		return s.Tunnel
 	}
-	if _, err := ipam.ParseAllowedAddresses("network.allowedAddresses", s.AllowedAddresses); err != nil {
-		return err
-	}
-	if _, err := ipam.ParseMACRanges("network.allowedMACs", s.AllowedMACs); err != nil {
-		return err
-	}
-	_, err := ipam.ParseEtherTypes("network.allowedEtherTypes", s.AllowedEtherTypes)
-	return err
+	return ptr.Deref(n.Spec.VXLAN, v1alpha1.VXLAN{}).Tunnel
 }
 
-// CheckNetworks returns the networks that are disabled, by name, with the reason. If two networks have the same VNI, the
-// newer one is disabled.
-func CheckNetworks(networks []Network, pools []Pool) map[string]string {
-	reasons := make(map[string]string)
+// VNI returns that of the specification, or else the allocated one. It is 0 until one is allocated, and for a type without.
+func (n Network) VNI() int {
+	if !n.HasVNI() {
+		return 0
+	}
+	return int(cmp.Or(n.tunnel().VNI, n.Status.VNI))
+}
+
+// Port returns the UDP port of VXLAN; 0 for a type without.
+func (n Network) Port() int {
+	if !n.HasVNI() {
+		return 0
+	}
+	return cmp.Or(int(n.tunnel().Port), ipam.DefaultVXLANPort)
+}
+
+// DirectRouting reports whether nodes on the same subnet use routes without VXLAN.
+func (n Network) DirectRouting() bool { return n.Spec.VXLAN != nil && n.Spec.VXLAN.DirectRouting }
+
+// ViaRouters reports whether nodes on other links are reached through the routers of the site.
+func (n Network) ViaRouters() bool { return n.Spec.HostGW != nil && n.Spec.HostGW.ViaRouters }
+
+// OnParent returns the settings of macvlan or ipvlan; zero for other types.
+func (n Network) OnParent() v1alpha1.OnParent {
+	if m := n.Spec.Macvlan; m != nil {
+		return m.OnParent
+	}
+	return ptr.Deref(n.Spec.IPVlan, v1alpha1.IPVlan{}).OnParent
+}
+
+// Routing returns the settings of a routed network; zero for other types.
+func (n Network) Routing() v1alpha1.Routing {
+	if h := n.Spec.HostGW; h != nil {
+		return h.Routing
+	}
+	return ptr.Deref(n.Spec.VXLAN, v1alpha1.VXLAN{}).Routing
+}
+
+// Services returns the ranges of Kubernetes Services that pods reach by their node.
+func (n Network) Services() (prefixes []string) {
+	for _, p := range n.OnParent().Services {
+		prefixes = append(prefixes, string(p))
+	}
+	return prefixes
+}
+
+// CheckNetworks returns the networks that are disabled, by name. If two networks have the same VNI, the newer one is
+// disabled.
+func CheckNetworks(networks []Network, pools []Pool) map[string]Problem {
+	problems := make(map[string]Problem)
 	users := make(map[int]string) // networks by VNI
 	for _, n := range slices.SortedFunc(slices.Values(networks), CompareAge) {
 		if err := n.checkPool(pools); err != nil {
-			reasons[n.Name] = err.Error()
+			problems[n.Name] = Problem{v1alpha1.ReasonPoolNotReady, err.Error()}
 		}
 		if !n.HasVNI() {
 			continue
 		}
-		other, taken := users[n.VNI]
+		other, taken := users[n.VNI()]
 		switch {
-		case n.VNI == 0:
-			reasons[n.Name] = "network.vni: not allocated yet; the leading agent or controller allocates it"
+		case n.VNI() == 0:
+			problems[n.Name] = Problem{v1alpha1.ReasonVNIPending, "the network has no VNI yet; the controller or the leading agent allocates one"}
 		case taken:
-			reasons[n.Name] = fmt.Sprintf("network.vni: %d is used by network %q, which is older", n.VNI, other)
+			problems[n.Name] = Problem{v1alpha1.ReasonVNIInUse, fmt.Sprintf("%s: %d is used by network %q, which is older", n.vniPath(), n.VNI(), other)}
 		default:
-			users[n.VNI] = n.Name
+			users[n.VNI()] = n.Name
 		}
 	}
-	return reasons
+	return problems
+}
+
+func (n Network) vniPath() string {
+	if n.Spec.Type == v1alpha1.NetworkSegment {
+		return "spec.segment.vni"
+	}
+	return "spec.vxlan.vni"
 }
 
 // checkPool checks that the pool exists, has the same tenant, and fits the type of the network.
 func (n Network) checkPool(pools []Pool) error {
-	if n.Pool == "" {
+	const path = "spec.ipam.pool"
+	if n.Pool() == "" {
 		return nil
 	}
-	i := slices.IndexFunc(pools, func(p Pool) bool { return p.Name == n.Pool })
+	i := slices.IndexFunc(pools, func(p Pool) bool { return p.Name == n.Pool() })
 	if i < 0 {
-		return ipam.FieldErrorf("network.pool", "there is no pool %q; create it first", n.Pool)
+		return ipam.FieldErrorf(path, "there is no valid pool %q; create it first", n.Pool())
 	}
-	mode := Flat
+	mode := v1alpha1.PoolFlat
 	if n.IsRouted() {
-		mode = Routed
+		mode = v1alpha1.PoolRouted
 	}
+	takesBoth := n.Spec.IPVlan != nil && slices.Contains([]string{"L3", "L3S"}, n.Spec.IPVlan.Mode)
 	switch p := pools[i]; {
-	case p.Tenant != n.Tenant:
-		return ipam.FieldErrorf("network.pool", "pool %q belongs to tenant %q, and the network to tenant %q", p.Name, p.Tenant, n.Tenant)
-	case p.Mode != mode && !strings.HasPrefix(n.Mode, "l3"): // ipvlan in mode l3 works with both
-		return ipam.FieldErrorf("network.pool", "pool %q is %s; a network of type %q needs a %s pool", p.Name, p.Mode, n.Type, mode)
+	case p.Spec.Tenant != n.Spec.Tenant:
+		return ipam.FieldErrorf(path, "pool %q belongs to tenant %q, and the network to tenant %q", p.Name, p.Spec.Tenant, n.Spec.Tenant)
+	case p.IsRouted() != n.IsRouted() && !takesBoth:
+		return ipam.FieldErrorf(path, "pool %q is %s; a network of type %s needs a %s pool", p.Name, p.Spec.Mode, n.Spec.Type, mode)
 	}
 	return nil
+}
+
+// Network returns a network by name.
+func (c Client) Network(ctx context.Context, name string) (Network, error) {
+	return networks.get(ctx, c, name)
+}
+
+// Networks returns all networks.
+func (c Client) Networks(ctx context.Context) ([]Network, error) {
+	return networks.list(ctx, c, Selector{})
+}
+
+// UpdateNetworkStatus replaces the status of a network.
+func (c Client) UpdateNetworkStatus(ctx context.Context, n Network) (Network, error) {
+	return networks.write(ctx, n, c.Backend.UpdateStatus)
+}
+
+// networkUses returns what all networks use, also those that are invalid: they have the fields that can be decoded.
+func (c Client) networkUses(ctx context.Context) ([]Network, error) {
+	l, err := c.Backend.List(ctx, NetworkKind, Selector{})
+	if err != nil {
+		return nil, fmt.Errorf("list of networks: %w", err)
+	}
+	all := make([]Network, len(l.Objects))
+	for i, o := range l.Objects {
+		all[i] = o.AsNetwork()
+	}
+	return all, nil
+}
+
+// addNetwork fails if a new or changed network does not fit its pool, or if its VNI is in use.
+func (v *clusterView) addNetwork(n Network) error {
+	if err := n.checkPool(v.pools); err != nil {
+		return err
+	}
+	v.networks = slices.DeleteFunc(v.networks, func(o Network) bool { return o.Name == n.Name })
+	if vni := int(n.tunnel().VNI); vni != 0 {
+		if i := slices.IndexFunc(v.networks, func(o Network) bool { return o.VNI() == vni }); i >= 0 {
+			return ipam.FieldErrorf(n.vniPath(), "%d is used by network %q", vni, v.networks[i].Name)
+		}
+		if node := v.segments[vni]; node != "" && n.IsRouted() {
+			return ipam.FieldErrorf(n.vniPath(), "%d is in use by a segment with attachments on node %q", vni, node)
+		}
+	}
+	v.networks = append(v.networks, n)
+	return nil
+}
+
+// segments returns the VNIs of all segments that are in use, each with one of its nodes. Segments that are defined only in
+// CNI configurations have no Network object.
+func (c Client) segments(ctx context.Context) (map[int]string, error) {
+	out := make(map[int]string)
+	all, err := valid(c.Nodes(ctx))
+	for _, n := range all {
+		for _, v := range n.Segments {
+			out[v.VNI] = n.Name
+		}
+	}
+	return out, err
+}
+
+// AllocateVNI writes the lowest unused VNI from first to last into the status of a network, if it has none or if it was
+// given that of another network.
+func (c Client) AllocateVNI(ctx context.Context, n Network, first, last int) (Network, error) {
+	segments, err := c.segments(ctx)
+	if err != nil {
+		return Network{}, err
+	}
+	for n.tunnel().VNI == 0 {
+		all, err := c.networkUses(ctx)
+		if err != nil {
+			return Network{}, err
+		}
+		used, taken := make(map[int]bool), false
+		for _, o := range all {
+			if o.Name != n.Name {
+				used[o.VNI()] = true
+				// If two networks got the same VNI at the same time, the one that was written first keeps it.
+				taken = taken || o.VNI() == n.VNI() && o.Revision < n.Revision
+			}
+		}
+		if n.VNI() != 0 && !taken {
+			break
+		}
+		vni := first
+		for used[vni] || segments[vni] != "" {
+			vni++
+		}
+		if vni > last {
+			return Network{}, ipam.FieldErrorf(n.vniPath(), "all of %d to %d are in use; set another one", first, last)
+		}
+		n.Status.VNI = v1alpha1.VNI(vni)
+		if n, err = c.UpdateNetworkStatus(ctx, n); err != nil {
+			return Network{}, err
+		}
+	}
+	return n, nil
 }

@@ -1,7 +1,6 @@
-package datastore
+package datastore_test
 
 import (
-	"errors"
 	"net/netip"
 	"testing"
 	"time"
@@ -9,21 +8,14 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/underlay-cni/underlay/ipam"
+	"github.com/underlay-cni/underlay/ipam/datastore"
+	"github.com/underlay-cni/underlay/ipam/datastore/datastoretest"
 )
-
-func loadPool(t *testing.T, text string) Pool {
-	t.Helper()
-	p, err := LoadPool([]byte(text))
-	if err != nil {
-		t.Fatal(err)
-	}
-	return p
-}
 
 func TestPoolIPAM(t *testing.T) {
 	t.Parallel()
-	flat := loadPool(t, `{"name": "lan", "mode": "flat", "ranges": [[{"subnet": "192.0.2.0/24"}], [{"subnet": "2001:db8::/64"}]],
-		"routes": [{"dst": "0.0.0.0/0"}], "sticky": "required", "stickyFor": "1h", "cooldown": "1s"}`)
+	flat := datastoretest.Pool("lan", `ipv4: {ranges: [{subnet: 192.0.2.0/24}]}, ipv6: {ranges: [{subnet: "2001:db8::/64"}]},
+		routes: [{dst: 0.0.0.0/0}], sticky: Required, stickyFor: 1h, cooldown: 1s`)
 	flat.UID = "u"
 	got, err := flat.IPAM()
 	if err != nil {
@@ -41,7 +33,7 @@ func TestPoolIPAM(t *testing.T) {
 		t.Errorf("flat (-want +got)\n%s", diff)
 	}
 
-	routed, err := loadPool(t, `{"name": "pods", "mode": "routed", "ranges": [[{"subnet": "10.244.0.0/16"}]]}`).IPAM()
+	routed, err := datastoretest.Pool("pods", "mode: Routed, ipv4: {ranges: [{subnet: 10.244.0.0/16}]}").IPAM()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -51,66 +43,69 @@ func TestPoolIPAM(t *testing.T) {
 	}
 }
 
-func TestLoadPoolErrors(t *testing.T) {
+func TestCheckPools(t *testing.T) {
 	t.Parallel()
-	for text, want := range map[string]string{
-		`{"mode": "flat"`: "pool: unexpected end of JSON input (line 1, column 15)",
-		`{"mode": "flat", "ranges": [[{"subnet": "10.5.0.0/24"}]]}`: `pool.name: "" is not between 1 and 63 characters long`,
-		`{"name": 5}`:                                     `pool.name: 5 is not a string`,
-		`{"name": "a", "mod": "flat"}`:                    `pool.mod: unknown key (value "flat"); did you mean "mode"?`,
-		`{"name": "a", "mode": "shared"}`:                 `pool.mode: "shared" is neither "flat" nor "routed"`,
-		`{"name": "a", "mode": "flat"}`:                   `pool.ranges: is missing; write, for example, [[{"subnet": "10.5.0.0/16"}]]`,
-		`{"name": "a", "mode": "flat", "ranges": [[{}]]}`: `pool.ranges[0][0].subnet: is missing`,
-		`{"name": "a", "mode": "routed", "ranges": [[{"subnet": "10.5.0.0/24"}], [{"subnet": "fd00::/64"}]], "quota": 100}`:                                                        `pool.quota: 100 is less than 128, the addresses of one block of each range set; nodes hold whole blocks`,
-		`{"name": "a", "mode": "flat", "ranges": [[{"subnet": "10.5.0.0/24"}]], "quota": -1}`:                                                                                      `pool.quota: -1 is negative; 0 is no limit`,
-		`{"name": "a", "mode": "flat", "ranges": [[{"subnet": "10.5.0.0/24"}]], "namespaces": []}`:                                                                                 `pool.namespaces: is empty; name a namespace, or remove the key to allow all`,
-		`{"name": "a", "mode": "flat", "ranges": [[{"subnet": "10.5.0.0/24"}]], "tenant": "a b"}`:                                                                                  `pool.tenant: "a b" must consist of letters, digits, dashes, dots and underscores, and begin with a letter or digit`,
-		`{"name": "a", "mode": "flat", "ranges": [[{"subnet": "10.5.0.0/24"}]], "routes": [{"dst": "x"}]}`:                                                                         `pool.routes[0].dst: "x" is not a prefix such as 0.0.0.0/0`,
-		`{"name": "a", "mode": "flat", "ranges": [[{"subnet": "10.5.0.0/24"}]], "cooldown": "5"}`:                                                                                  `pool.cooldown: "5" is not a duration such as "30s" or "24h"`,
-		`{"name": "a", "mode": "flat", "ranges": [[{"subnet": "10.5.0.0/24"}]], "sticky": "yes"}`:                                                                                  `pool.sticky: "yes" is neither "preferred" nor "required"`,
-		`{"name": "a", "mode": "flat", "ranges": [[{"subnet": "10.5.0.0/24"}]], "stickyFor": "1h"}`:                                                                                `pool.stickyFor: is only allowed with "sticky"`,
-		`{"name": "a", "mode": "routed", "ranges": [[{"subnet": "10.5.0.0/24"}]], "sticky": "preferred"}`:                                                                          `pool.sticky: an address can follow its owner to another node only in a flat pool whose blocks are single addresses; leave out blockSize`,
-		`{"name": "a", "mode": "routed", "ranges": [[{"subnet": "10.5.0.0/28"}]]}`:                                                                                                 `pool.ranges[0][0].subnet: 10.5.0.0/28 is smaller than a block of /26; set blockSize to 28 or more`,
-		`{"name": "a", "mode": "routed", "ranges": [[{"subnet": "10.5.0.0/24"}]], "blockSize": 31}`:                                                                                `pool.blockSize: 31 is not a prefix length between 20 and 30`,
-		`{"name": "a", "mode": "flat", "ranges": [[{"subnet": "fd00::/64"}]], "blockSizeIPv6": 129}`:                                                                               `pool.blockSizeIPv6: 129 is not a prefix length between 116 and 128`,
-		`{"name": "a", "mode": "routed", "ranges": [[{"subnet": "10.5.0.0/24", "gateway": "10.5.0.1"}]]}`:                                                                          `pool.ranges[0][0].gateway: 10.5.0.1 is not allowed in a routed pool: the first usable address of each block is its gateway; remove the key`,
-		`{"name": "a", "mode": "routed", "ranges": [[{"subnet": "10.5.0.0/24", "rangeStart": "10.5.0.64", "rangeEnd": "10.5.0.65"}]]}`:                                             `pool.ranges[0][0]: has no usable address: exclusions and the network, gateway and broadcast addresses of the /26 blocks cover all of 10.5.0.64-10.5.0.65`,
-		`{"name": "a", "mode": "flat", "blockSize": 28, "ranges": [[{"subnet": "10.5.0.0/24", "rangeEnd": "10.5.0.20"}], [{"subnet": "10.5.0.0/24", "rangeStart": "10.5.0.21"}]]}`: `pool.ranges[1][0]: is in the same /28 block as another range set; each block can belong to one range set only`,
-	} {
-		_, err := LoadPool([]byte(text))
-		var field *ipam.FieldError
-		if err == nil || err.Error() != want || !errors.As(err, &field) {
-			t.Errorf("%s\n%v, want\n%s", text, err, want)
-		}
+	pool := func(created int64, name, ranges, more string) datastore.Pool {
+		p := datastoretest.Pool(name, "ipv4: {ranges: ["+ranges+"]}, "+more)
+		p.Created, p.Deleting = created, name == "deleted"
+		return p
+	}
+	got := datastore.CheckPools([]datastore.Pool{
+		pool(4, "younger", "{subnet: 10.9.0.0/24}, {subnet: 10.5.0.0/24, start: 10.5.0.100}", ""),
+		pool(1, "older", "{subnet: 10.5.0.0/24, end: 10.5.0.100}", ""),
+		pool(2, "beside", "{subnet: 10.5.0.0/24, start: 10.5.0.101}", ""),
+		pool(3, "of-another-tenant", "{subnet: 10.5.0.0/24}", "tenant: red"),
+		pool(5, "routed", "{subnet: 10.6.0.0/24, end: 10.6.0.70}", "mode: Routed"),
+		pool(6, "in-a-routed-block", "{subnet: 10.6.0.0/24, start: 10.6.0.120, end: 10.6.0.127}", ""),
+		pool(7, "after-the-routed-blocks", "{subnet: 10.6.0.0/24, start: 10.6.0.128, end: 10.6.0.200}", ""),
+		pool(8, "blocks", "{subnet: 10.8.0.0/24, end: 10.8.0.100}", "blockSize: {ipv4: 28}"),
+		pool(9, "in-a-flat-block", "{subnet: 10.8.0.0/24, start: 10.8.0.101}", "blockSize: {ipv4: 28}"),
+		pool(10, "routed-of-another-tenant", "{subnet: 10.6.0.0/25}", "tenant: red, mode: Routed"),
+		pool(0, "deleted", "{subnet: 10.7.0.0/24}", ""),
+	})
+	want := map[string]datastore.Problem{
+		"younger":                  {"Overlap", `10.5.0.100-10.5.0.254 overlaps pool "older", which is older`},
+		"in-a-routed-block":        {"Overlap", `10.6.0.120-10.6.0.127 overlaps pool "routed", which is older`},
+		"in-a-flat-block":          {"Overlap", `10.8.0.96-10.8.0.255 overlaps pool "blocks", which is older`},
+		"routed-of-another-tenant": {"Overlap", `10.6.0.0-10.6.0.127 overlaps pool "routed", which is older`},
+		"deleted":                  {"Deleting", "the pool is deleted as soon as no network and no container uses it"},
+	}
+	if diff := cmp.Diff(want, got); diff != "" {
+		t.Errorf("(-want +got)\n%s", diff)
 	}
 }
 
-func TestCheckPools(t *testing.T) {
+func TestCheckNetworks(t *testing.T) {
 	t.Parallel()
-	pool := func(created int64, text string) Pool {
-		p := loadPool(t, text)
-		p.Created = created
-		return p
+	pools := []datastore.Pool{
+		datastoretest.Pool("pods", "mode: Routed"), datastoretest.Pool("lan", "mode: Flat"),
+		datastoretest.Pool("red", "mode: Routed, tenant: red"), datastoretest.Pool("blue", "mode: Flat, tenant: blue"),
 	}
-	got := CheckPools([]Pool{
-		pool(4, `{"name": "younger", "mode": "flat", "ranges": [[{"subnet": "10.9.0.0/24"}], [{"subnet": "10.5.0.0/24", "rangeStart": "10.5.0.100"}]]}`),
-		pool(1, `{"name": "older", "mode": "flat", "ranges": [[{"subnet": "10.5.0.0/24", "rangeEnd": "10.5.0.100"}]]}`),
-		pool(2, `{"name": "beside", "mode": "flat", "ranges": [[{"subnet": "10.5.0.0/24", "rangeStart": "10.5.0.101"}]]}`),
-		pool(3, `{"name": "of-another-tenant", "tenant": "red", "mode": "flat", "ranges": [[{"subnet": "10.5.0.0/24"}]]}`),
-		pool(5, `{"name": "routed", "mode": "routed", "ranges": [[{"subnet": "10.6.0.0/24", "rangeEnd": "10.6.0.70"}]]}`),
-		pool(6, `{"name": "in-a-routed-block", "mode": "flat", "ranges": [[{"subnet": "10.6.0.0/24", "rangeStart": "10.6.0.120", "rangeEnd": "10.6.0.127"}]]}`),
-		pool(7, `{"name": "after-the-routed-blocks", "mode": "flat", "ranges": [[{"subnet": "10.6.0.0/24", "rangeStart": "10.6.0.128", "rangeEnd": "10.6.0.200"}]]}`),
-		pool(8, `{"name": "blocks", "mode": "flat", "blockSize": 28, "ranges": [[{"subnet": "10.8.0.0/24", "rangeEnd": "10.8.0.100"}]]}`),
-		pool(9, `{"name": "in-a-flat-block", "mode": "flat", "blockSize": 28, "ranges": [[{"subnet": "10.8.0.0/24", "rangeStart": "10.8.0.101"}]]}`),
-		pool(10, `{"name": "routed-of-another-tenant", "tenant": "red", "mode": "routed", "ranges": [[{"subnet": "10.6.0.0/25"}]]}`),
-		{Meta: Meta{Name: "deleted", Deleting: true}, PoolSpec: loadPool(t, `{"name": "a", "mode": "flat", "ranges": [[{"subnet": "10.7.0.0/24"}]]}`).PoolSpec},
-	})
-	want := map[string]string{
-		"younger":                  `10.5.0.100-10.5.0.254 overlaps pool "older", which is older`,
-		"in-a-routed-block":        `10.6.0.120-10.6.0.127 overlaps pool "routed", which is older`,
-		"in-a-flat-block":          `10.8.0.96-10.8.0.255 overlaps pool "blocks", which is older`,
-		"routed-of-another-tenant": `10.6.0.0-10.6.0.127 overlaps pool "routed", which is older`,
-		"deleted":                  "the pool is deleted as soon as no network and no container uses it",
+	network := func(created int64, name, spec string) datastore.Network {
+		n := datastoretest.Network(name, spec)
+		n.Created = created
+		return n
+	}
+	got := datastore.CheckNetworks([]datastore.Network{
+		network(2, "younger", "type: Segment, segment: {vni: 7}"),
+		network(1, "older", "type: VXLAN, ipam: {pool: pods}, vxlan: {vni: 7}"),
+		network(0, "new", "type: Segment"),
+		network(0, "a", "type: HostGW, ipam: {pool: pods}"),
+		network(0, "b", "type: HostGW, ipam: {pool: none}"),
+		network(0, "c", "type: HostGW, ipam: {pool: lan}"),
+		network(0, "d", "type: HostGW, ipam: {pool: red}"),
+		network(0, "e", "type: Segment, ipam: {pool: lan}, segment: {vni: 8}"),
+		// eth1 may be on other layer 2 networks in other racks.
+		network(1, "f", "type: Macvlan, macvlan: {parent: eth1}, ipam: {pool: lan}"),
+		network(2, "g", "type: IPVlan, ipvlan: {parent: eth1}, ipam: {pool: blue}, tenant: blue"),
+		network(2, "h", "type: IPVlan, ipvlan: {parent: eth2, mode: L3}, ipam: {pool: pods}"),
+	}, pools)
+	want := map[string]datastore.Problem{
+		"younger": {"VNIInUse", `spec.segment.vni: 7 is used by network "older", which is older`},
+		"new":     {"VNIPending", "the network has no VNI yet; the controller or the leading agent allocates one"},
+		"b":       {"PoolNotReady", `spec.ipam.pool: there is no valid pool "none"; create it first`},
+		"c":       {"PoolNotReady", `spec.ipam.pool: pool "lan" is Flat; a network of type HostGW needs a Routed pool`},
+		"d":       {"PoolNotReady", `spec.ipam.pool: pool "red" belongs to tenant "red", and the network to tenant ""`},
 	}
 	if diff := cmp.Diff(want, got); diff != "" {
 		t.Errorf("(-want +got)\n%s", diff)

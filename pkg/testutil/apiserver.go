@@ -16,7 +16,6 @@ import (
 
 const (
 	apiServerProgram = "apiextensions-apiserver"
-	apiServerModule  = "k8s.io/" + apiServerProgram + "@v0.37.2"
 	// APIServerAdmins is the group that the certificate of a client needs.
 	APIServerAdmins = "system:masters"
 	// APIServerNodesPath is the path of the Nodes.
@@ -30,12 +29,12 @@ const (
 //go:embed testdata/crds.yaml
 var testResources string
 
-// BuildAPIServer puts the program into a folder.
+// BuildAPIServer puts the program into a folder. It is a tool of this module, so it shares its compiled packages.
 func BuildAPIServer(ctx context.Context, dir string) error {
-	cmd := exec.CommandContext(ctx, "go", "install", "-trimpath", "-ldflags=-s -w", apiServerModule)
-	cmd.Env = append(os.Environ(), "GOBIN="+dir, "CGO_ENABLED=0", "GOFLAGS=")
+	cmd := exec.CommandContext(ctx, "go", "build", "-ldflags=-s -w", "-o", dir+"/", "k8s.io/"+apiServerProgram)
+	cmd.Env = append(os.Environ(), "CGO_ENABLED=0")
 	if out, err := cmd.CombinedOutput(); err != nil {
-		return fmt.Errorf("build %s: %w\n%s", apiServerModule, err, out)
+		return fmt.Errorf("build %s: %w\n%s", apiServerProgram, err, out)
 	}
 	return nil
 }
@@ -50,11 +49,11 @@ type APIServerConfig struct {
 	IP string
 	// Start starts a process, as (*exec.Cmd).Start does, or in a network namespace.
 	Start func(*exec.Cmd) error
-	// CRDs is conf/kubernetes/chart/templates/crds.yaml; without it the server does not know underlay's resources.
+	// CRDs is conf/kubernetes/crds/underlay.yaml; without it the server does not know underlay's resources.
 	CRDs string
 }
 
-// APIServer is the API server of Kubernetes for custom resources, built from the release named here, with an etcd. It has Leases, and
+// APIServer is the API server of Kubernetes for custom resources, with an etcd. It has Leases, and
 // Nodes at APIServerNodesPath, but no RBAC: clients with a certificate of the group APIServerAdmins may do everything.
 type APIServer struct {
 	// Kubeconfig is a file for clients that may do everything.
@@ -101,7 +100,7 @@ func NewAPIServer(t testing.TB, c APIServerConfig) *APIServer {
 			t.Fatal(err)
 		}
 		api := "/apis/underlay-cni.github.io/v1alpha1/"
-		s.define(string(text), api+"ippools", api+"networks", api+"ipblocks", api+"bgpconfigurations")
+		s.define(string(text), api+"ippools", api+"networks", api+"ipblocks", api+"bgpconfigurations", api+"nodeendpoints", api+"nodestates")
 	}
 	return s
 }
@@ -187,7 +186,7 @@ func (s *APIServer) Request(method, path, document string) (string, error) {
 // define creates resource definitions, and returns when the paths are served.
 func (s *APIServer) define(documents string, paths ...string) {
 	s.t.Helper()
-	for document := range strings.SplitSeq(documents, "\n---\n") {
+	for document := range strings.SplitSeq(strings.TrimPrefix(documents, "---\n"), "\n---\n") {
 		if _, err := s.Request("POST", definitionsPath, document); err != nil {
 			s.t.Fatal(err)
 		}

@@ -185,7 +185,7 @@ func (a *app) findRemoteAddress(cmd *cobra.Command, pool string, addr netip.Addr
 			if err != nil || pool != "" && p.Name != pool {
 				continue
 			}
-			b, err := c.Block(cmd.Context(), p.UID, loaded.BlockOf(addr))
+			b, err := c.Block(cmd.Context(), p.Name, loaded.BlockOf(addr))
 			if errors.Is(err, datastore.ErrNotFound) {
 				continue
 			}

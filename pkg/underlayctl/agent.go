@@ -262,7 +262,7 @@ func (a *app) eventList() *cobra.Command {
 				case kind != "" && string(e.Kind) != kind:
 				case !follow:
 					events = append(events, e)
-				case a.output == asJSON:
+				case a.output != asTable: // a line of JSON is YAML, too
 					return json.NewEncoder(cmd.OutOrStdout()).Encode(e)
 				default:
 					return writeEvent(cmd.OutOrStdout(), e)

@@ -16,9 +16,8 @@ func (a *app) blockGroup() *cobra.Command {
 	return newGroup("block", "Show which node holds which block of a pool", a.blockList())
 }
 
-// blockView is a block with the names of its pool and its node.
+// blockView is a block with the name of its node.
 type blockView struct {
-	PoolName string `json:"poolName"`
 	// Hostname of the node; "" if the block is reserved, or the node was deleted.
 	Hostname string `json:"hostname,omitempty"`
 	datastore.BlockSpec
@@ -37,10 +36,6 @@ OWNER is the pod or container that uses the address or, if it is not in use, had
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.withDatastore(func(c datastore.Client) error {
 				ctx := cmd.Context()
-				pools, err := c.Pools(ctx)
-				if err = skipInvalid(cmd, err); err != nil {
-					return err
-				}
 				nodes, all, err := nodeViews(cmd, c)
 				if err != nil {
 					return err
@@ -57,17 +52,14 @@ OWNER is the pod or container that uses the address or, if it is not in use, had
 						return err
 					}
 				}
-				poolNames, hostnames := map[string]string{}, map[datastore.NodeID]string{}
-				for _, p := range pools {
-					poolNames[p.UID] = p.Name
-				}
+				hostnames := map[datastore.NodeID]string{}
 				for _, n := range nodes {
 					hostnames[n.Node] = n.Hostname
 				}
 				views := []blockView{}
 				for _, b := range all {
 					if (pool == "" || b.Pool == onlyPool.UID) && (node == "" || b.Node == onlyNode.Node) {
-						views = append(views, blockView{cmp.Or(poolNames[b.Pool], b.Pool), hostnames[b.Node], b.BlockSpec})
+						views = append(views, blockView{hostnames[b.Node], b.BlockSpec})
 					}
 				}
 				slices.SortFunc(views, func(a, b blockView) int {
@@ -168,25 +160,13 @@ the backup do so by themselves. For a minute, no node claims other blocks.`,
 		Args:    cobra.ExactArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.withDatastore(func(c datastore.Client) error {
-				nodes, err := c.Nodes(cmd.Context())
+				nodes, err := c.NodeStates(cmd.Context())
 				if err = skipInvalid(cmd, err); err != nil {
 					return err
 				}
 				for _, n := range nodes {
-					for {
-						n.Epoch = 0 // behind what the agent remembers
-						_, err := c.UpdateNode(cmd.Context(), n)
-						if !errors.Is(err, datastore.ErrConflict) {
-							if err != nil {
-								return err
-							}
-							break
-						}
-						if n, err = c.Node(cmd.Context(), datastore.NodeID(n.Name)); errors.Is(err, datastore.ErrNotFound) {
-							break
-						} else if err != nil {
-							return err
-						}
+					if err := c.SetEpoch(cmd.Context(), datastore.NodeID(n.Name), 0); err != nil { // behind what the agent remembers
+						return err
 					}
 				}
 				return a.print(cmd, map[string]int{"nodes": len(nodes)}, func(t *table) { t.Line("%s will take back their blocks", plural(len(nodes), "node", "nodes")) })

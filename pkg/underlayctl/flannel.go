@@ -2,6 +2,7 @@ package underlayctl
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -11,9 +12,11 @@ import (
 
 	"github.com/spf13/cobra"
 	"go4.org/netipx"
+	"k8s.io/utils/ptr"
 
 	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/datastore"
+	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
 )
 
 func (a *app) importFlannel() *cobra.Command {
@@ -40,12 +43,13 @@ configuration there names the pool.`,
 			if err != nil {
 				return err
 			}
+			pool, network := newObject(datastore.PoolKind, name, p.pool.Spec), newObject(datastore.NetworkKind, name, p.network.Spec)
 			if !dryRun {
-				if err := a.createFlannel(cmd, p); err != nil {
+				if err := a.withDatastore(func(c datastore.Client) error { return create(cmd, c, pool, network) }); err != nil {
 					return err
 				}
 			}
-			view := map[string]any{"pool": document(name, p.pool.PoolSpec), "network": document(name, p.network.NetworkSpec), "differences": p.differences}
+			view := map[string]any{"pool": pool.Document(), "network": network.Document(), "differences": p.differences}
 			return a.print(cmd, view, func(t *table) { p.print(t, dryRun) })
 		},
 	}
@@ -54,23 +58,6 @@ configuration there names the pool.`,
 	f.StringVar(&tenant, "tenant", "", "`name` of the tenant (default none)")
 	f.BoolVar(&dryRun, "dry-run", false, "show what would be created, and change nothing")
 	return c
-}
-
-// createFlannel creates the pool and the network, or neither.
-func (a *app) createFlannel(cmd *cobra.Command, p flannelPlan) error {
-	return a.withDatastore(func(c datastore.Client) error {
-		if _, err := c.CreatePool(cmd.Context(), p.pool); err != nil {
-			return err
-		}
-		_, err := c.CreateNetwork(cmd.Context(), p.network)
-		if err == nil {
-			return nil
-		}
-		if _, derr := c.DeletePool(cmd.Context(), p.pool.Name); derr != nil {
-			err = withHint(fmt.Errorf("%w; and the pool was not deleted: %w", err, derr), "delete it, and import again: underlayctl pool delete %s", p.pool.Name)
-		}
-		return err
-	})
 }
 
 // flannelPlan is the pool and the network that correspond to a net-conf.json.
@@ -87,10 +74,10 @@ func (p flannelPlan) print(t *table, dryRun bool) {
 		verb = "would create"
 	}
 	n := p.network
-	t.Line("%s pool %s, %s, with blocks of /%d", verb, p.pool.Name, p.pool.Mode, max(p.pool.BlockSize, p.pool.BlockSizeIPv6))
-	backend := n.Type
-	if backend == datastore.VXLAN {
-		backend = fmt.Sprintf("%s, VNI %d, UDP port %d, direct routing: %s", backend, n.VNI, n.Port, yesNo(n.DirectRouting))
+	t.Line("%s pool %s, %s, with blocks of /%d", verb, p.pool.Name, p.pool.Spec.Mode, max(p.pool.Spec.BlockSize.IPv4, p.pool.Spec.BlockSize.IPv6))
+	backend := string(n.Spec.Type)
+	if n.HasVNI() {
+		backend = fmt.Sprintf("%s, VNI %d, UDP port %d, direct routing: %s", backend, n.VNI(), n.Port(), yesNo(n.DirectRouting()))
 	}
 	t.Line("%s network %s, %s", verb, n.Name, backend)
 	for _, d := range p.differences {
@@ -183,32 +170,27 @@ func (p *flannelPlan) loadBackend(text json.RawMessage, name, tenant string) err
 			p.addDifference("%s is ignored", key)
 		}
 	}
-	p.network = datastore.Network{Meta: datastore.Meta{Name: name}, NetworkSpec: datastore.NetworkSpec{Tenant: tenant, Pool: name}}
+	p.network = datastore.Network{Meta: datastore.Meta{Name: name}, Spec: v1alpha1.NetworkSpec{Tenant: v1alpha1.Name(tenant), IPAM: &v1alpha1.IPAM{Pool: v1alpha1.Name(name)}}}
 	switch backend := strings.ToLower(b.Type); backend {
 	case "host-gw":
-		p.network.Type = datastore.HostGW
+		p.network.Spec.Type = v1alpha1.NetworkHostGW
 		return nil
 	case "vxlan":
-		p.network.Type = datastore.VXLAN
+		p.network.Spec.Type = v1alpha1.NetworkVXLAN
 	default:
 		return fmt.Errorf("net-conf.Backend.Type: %w", unsupportedBackend(backend))
 	}
 	if b.GBP {
 		return errors.New("net-conf.Backend.GBP: group marks are not supported, and a policy may rely on them; set it to false if none does")
 	}
-	p.network.VNI, p.network.Port, p.network.DirectRouting = 1, b.Port, b.DirectRouting
-	if b.VNI != nil {
-		p.network.VNI = *b.VNI
+	vni, port := ptr.Deref(b.VNI, 1), cmp.Or(b.Port, ipam.DefaultVXLANPort)
+	if vni < 1 || vni > ipam.MaxVNI {
+		return fmt.Errorf("net-conf.Backend.VNI: %d is not between 1 and %d", vni, ipam.MaxVNI)
 	}
-	if p.network.Port == 0 {
-		p.network.Port = ipam.DefaultVXLANPort
+	if port < 1 || port > 65535 {
+		return fmt.Errorf("net-conf.Backend.Port: %d is not between 1 and 65535", port)
 	}
-	if p.network.VNI < 1 || p.network.VNI > ipam.MaxVNI {
-		return fmt.Errorf("net-conf.Backend.VNI: %d is not between 1 and %d", p.network.VNI, ipam.MaxVNI)
-	}
-	if p.network.Port < 1 || p.network.Port > 65535 {
-		return fmt.Errorf("net-conf.Backend.Port: %d is not between 1 and 65535", p.network.Port)
-	}
+	p.network.Spec.VXLAN = &v1alpha1.VXLAN{Tunnel: v1alpha1.Tunnel{VNI: v1alpha1.VNI(vni), Port: v1alpha1.Port(port)}, DirectRouting: b.DirectRouting}
 	return nil
 }
 
@@ -241,16 +223,18 @@ func (p *flannelPlan) loadPool(c flannelConf, name, tenant string) error {
 	if !ipv4 && !ipv6 {
 		return errors.New("net-conf.EnableIPv4: is false, and EnableIPv6 is not true: containers would have no address")
 	}
-	p.pool = datastore.Pool{Meta: datastore.Meta{Name: name}, PoolSpec: datastore.PoolSpec{Tenant: tenant, Mode: datastore.Routed}}
+	p.pool = datastore.Pool{Meta: datastore.Meta{Name: name}, Spec: v1alpha1.IPPoolSpec{Tenant: v1alpha1.Name(tenant), Mode: v1alpha1.PoolRouted}}
+	spec := &p.pool.Spec
 	for _, f := range []struct {
 		flannelFamily
 		enabled       bool
 		length        int
 		net, min, max string
-		blockSize     *int
+		addresses     **v1alpha1.Addresses
+		blockSize     *int32
 	}{
-		{flannelIPv4, ipv4, c.SubnetLen, c.Network, c.SubnetMin, c.SubnetMax, &p.pool.BlockSize},
-		{flannelIPv6, ipv6, c.IPv6SubnetLen, c.IPv6Network, c.IPv6SubnetMin, c.IPv6SubnetMax, &p.pool.BlockSizeIPv6},
+		{flannelIPv4, ipv4, c.SubnetLen, c.Network, c.SubnetMin, c.SubnetMax, &spec.IPv4, &spec.BlockSize.IPv4},
+		{flannelIPv6, ipv6, c.IPv6SubnetLen, c.IPv6Network, c.IPv6SubnetMin, c.IPv6SubnetMax, &spec.IPv6, &spec.BlockSize.IPv6},
 	} {
 		if !f.enabled {
 			if f.net != "" {
@@ -262,14 +246,12 @@ func (p *flannelPlan) loadPool(c flannelConf, name, tenant string) error {
 		if err != nil {
 			return err
 		}
-		r, err := json.Marshal(map[string]string{"subnet": s.network.String(), "rangeStart": s.first.Addr().String(), "rangeEnd": netipx.PrefixLastIP(s.last).String()})
-		if err != nil {
-			return err
-		}
-		p.pool.Ranges = append(p.pool.Ranges, []json.RawMessage{r})
-		*f.blockSize = s.length
-		if shortest := f.width - datastore.MaxBlockHostBits; s.length < shortest {
-			*f.blockSize = shortest
+		*f.addresses = &v1alpha1.Addresses{Ranges: []v1alpha1.Range{{
+			Subnet: v1alpha1.CIDR(s.network.String()), Start: v1alpha1.IP(s.first.Addr().String()), End: v1alpha1.IP(netipx.PrefixLastIP(s.last).String()),
+		}}}
+		*f.blockSize = int32(s.length)
+		if shortest := f.width - v1alpha1.MaxBlockHostBits; s.length < shortest {
+			*f.blockSize = int32(shortest)
 			p.addDifference("%sSubnetLen is %d instead of %d, the largest block; a node gets another one when it is full", f.prefix, shortest, s.length)
 		}
 	}

@@ -1,7 +1,8 @@
 package underlayctl
 
 import (
-	"encoding/json"
+	"errors"
+	"fmt"
 	"net/netip"
 	"os"
 	"path/filepath"
@@ -12,6 +13,9 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/underlay-cni/underlay/ipam"
+	"github.com/underlay-cni/underlay/ipam/datastore"
+	"github.com/underlay-cni/underlay/pkg/apis/admission"
+	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
 )
 
 // lines formats entries as "address container interface owner position".
@@ -168,7 +172,7 @@ func TestParseFlannel(t *testing.T) {
 		{`"Network":"10.244.0.0/16","SubnetMin":"0.0.0.0",` + hostGW, "10.244.1.0 10.244.255.255 /24"},
 		{`"EnableIPv4":false,"EnableIPv6":true,"IPv6Network":"fd00:1::/112","IPv6SubnetLen":120,"IPv6SubnetMin":"fd00:1::200",` + hostGW, "fd00:1::200 fd00:1::ffff /120"},
 		{`"Network":"10.42.0.0/16","EnableIPv6":true,"IPv6Network":"2001:db8:42::/56","Backend":{"Type":"vxlan","DirectRouting":true,"VNI":7,"MTU":1400}`,
-			"10.42.1.0 10.42.255.255 /24, 2001:db8:42:1:: 2001:db8:42:ff:ffff:ffff:ffff:ffff /116; vxlan 7 8472 true; " +
+			"10.42.1.0 10.42.255.255 /24, 2001:db8:42:1:: 2001:db8:42:ff:ffff:ffff:ffff:ffff /116; VXLAN 7 8472 true; " +
 				"Backend.MTU is ignored: the MTU is that of the parent, less the VXLAN header; IPv6SubnetLen is 116 instead of 64, the largest block; a node gets another one when it is full"},
 
 		{`"Network":10,` + hostGW, "net-conf.Network: unexpected number"},
@@ -198,7 +202,7 @@ func TestParseFlannel(t *testing.T) {
 		if err != nil {
 			got = err.Error()
 		} else {
-			got = describeFlannel(t, p)
+			got = describeFlannel(p)
 		}
 		if !strings.Contains(got, tt.want) {
 			t.Errorf("%s:\n got %s\nwant %s", tt.text, got, tt.want)
@@ -206,23 +210,19 @@ func TestParseFlannel(t *testing.T) {
 	}
 }
 
-func describeFlannel(t *testing.T, p flannelPlan) string {
-	t.Helper()
+func describeFlannel(p flannelPlan) string {
 	var pools []string
-	for _, set := range p.pool.Ranges {
-		var r struct{ RangeStart, RangeEnd netip.Addr }
-		if err := json.Unmarshal(set[0], &r); err != nil {
-			t.Fatal(err)
+	s := p.pool.Spec
+	add := func(family *v1alpha1.Addresses, size int32) {
+		if family != nil {
+			pools = append(pools, fmt.Sprintf("%s %s /%d", family.Ranges[0].Start, family.Ranges[0].End, size))
 		}
-		size := p.pool.BlockSize
-		if r.RangeStart.Is6() {
-			size = p.pool.BlockSizeIPv6
-		}
-		pools = append(pools, r.RangeStart.String()+" "+r.RangeEnd.String()+" /"+cell(size))
 	}
+	add(s.IPv4, s.BlockSize.IPv4)
+	add(s.IPv6, s.BlockSize.IPv6)
 	text := strings.Join(pools, ", ")
-	if n := p.network; n.VNI != 0 {
-		text += "; " + strings.Join([]string{n.Type, cell(n.VNI), cell(n.Port), cell(n.DirectRouting)}, " ")
+	if n := p.network; n.HasVNI() {
+		text += "; " + strings.Join([]string{string(n.Spec.Type), cell(n.VNI()), cell(n.Port()), cell(n.DirectRouting())}, " ")
 	}
 	return strings.Join(append([]string{text}, p.differences...), "; ")
 }
@@ -273,7 +273,9 @@ func FuzzParseFlannel(f *testing.F) {
 	f.Add([]byte(`{"Network":"10.42.0.0/16","EnableIPv6":true,"IPv6Network":"2001:db8:42::/56","Backend":{"Type":"vxlan"}}`))
 	f.Fuzz(func(t *testing.T, text []byte) {
 		if p, err := parseFlannel(text, "pods", ""); err == nil {
-			if _, err := p.pool.IPAM(); err != nil || p.network.Validate() != nil {
+			_, err := p.pool.IPAM()
+			_, networkErr := admission.Admit(newObject(datastore.NetworkKind, "pods", p.network.Spec), nil)
+			if err = errors.Join(err, networkErr); err != nil {
 				t.Errorf("%q: %+v, %v", text, p, err)
 			}
 		}

@@ -2,7 +2,6 @@ package underlayctl
 
 import (
 	"cmp"
-	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -137,11 +136,7 @@ addresses to the node for up to two minutes.`,
 				if v.Connected {
 					return withHint(fmt.Errorf("the agent of node %q is running", args[0]), "stop it first, there: systemctl disable --now underlayd")
 				}
-				n, err := c.Node(cmd.Context(), v.Node)
-				if invalid := (*datastore.InvalidObject)(nil); err == nil || errors.As(err, &invalid) {
-					err = c.DeleteNode(cmd.Context(), n)
-				}
-				if err != nil && !errors.Is(err, datastore.ErrNotFound) {
+				if err := c.DeleteNode(cmd.Context(), v.Node); err != nil {
 					return err
 				}
 				if off {

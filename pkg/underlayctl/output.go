@@ -108,6 +108,7 @@ type outputFormat string
 const (
 	asTable outputFormat = "table"
 	asJSON  outputFormat = "json"
+	asYAML  outputFormat = "yaml"
 )
 
 // String implements pflag.Value.
@@ -119,11 +120,11 @@ func (f *outputFormat) Type() string { return "format" }
 // Set implements pflag.Value.
 func (f *outputFormat) Set(s string) error {
 	switch v := outputFormat(s); v {
-	case asTable, asJSON:
+	case asTable, asJSON, asYAML:
 		*f = v
 		return nil
 	}
-	return fmt.Errorf("%q is neither table nor json", s)
+	return fmt.Errorf("%q is none of table, json and yaml", s)
 }
 
 func writeJSON(w io.Writer, v any) error {
@@ -187,4 +188,19 @@ func plural(n int, one, many string) string {
 		return "1 " + one
 	}
 	return fmt.Sprintf("%d %s", n, many)
+}
+
+// unlessZero returns n, or "" if n is 0, which means that the value is not set.
+func unlessZero(n int) any {
+	if n == 0 {
+		return ""
+	}
+	return n
+}
+
+func yesNo(b bool) string {
+	if b {
+		return "yes"
+	}
+	return "no"
 }

@@ -16,6 +16,7 @@ import (
 
 	"github.com/spf13/cobra"
 	"golang.org/x/sys/unix"
+	"sigs.k8s.io/yaml"
 
 	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/datastore"
@@ -79,14 +80,15 @@ type app struct {
 
 func (a *app) root() *cobra.Command {
 	root := newGroup("underlayctl", "Manage the addresses and networks of underlay, on this node and in its cluster",
+		a.applyCommand(), a.getCommand(), a.describeCommand(), a.deleteCommand(),
 		a.addressGroup(), a.attachmentGroup(), a.bgpCommand(), a.blockGroup(), a.datastoreGroup(), a.eventGroup(), a.generateGroup(), a.guardGroup(), a.importGroup(), a.macvlanGroup(),
-		a.networkGroup(), a.nodeGroup(), a.peerGroup(), a.poolGroup(), a.segmentGroup(), a.statusCommand(), a.traceCommand(), a.versionCommand())
+		a.nodeGroup(), a.peerGroup(), a.poolGroup(), a.segmentGroup(), a.statusCommand(), a.traceCommand(), a.versionCommand())
 	root.Version = build().Version
 	root.SilenceErrors, root.SilenceUsage = true, true
 	root.SetUsageTemplate(usageTemplate)
 	flags := root.PersistentFlags()
 	flags.StringVar(&a.config, "config", config.DefaultFile, "configuration `file` of the agent, which names the datastore")
-	flags.VarP(&a.output, "output", "o", "print a table or json")
+	flags.VarP(&a.output, "output", "o", "print a table, json or yaml")
 	a.markBegin(root)
 	return root
 }
@@ -151,10 +153,17 @@ func (a *app) withDatastore(f func(datastore.Client) error) error {
 	return errors.Join(err, b.Close())
 }
 
-// print writes v as JSON, or calls table to write a table.
+// print writes v as JSON or YAML, or calls table to write a table.
 func (a *app) print(cmd *cobra.Command, v any, table func(*table)) error {
-	if a.output == asJSON {
+	switch a.output {
+	case asJSON:
 		return writeJSON(cmd.OutOrStdout(), v)
+	case asYAML:
+		text, err := yaml.Marshal(v)
+		if err == nil {
+			_, err = cmd.OutOrStdout().Write(text)
+		}
+		return err
 	}
 	t := newTable(cmd.OutOrStdout())
 	table(t)
@@ -166,9 +175,5 @@ func readDocument(cmd *cobra.Command, file string) ([]byte, error) {
 	if file == "-" {
 		return io.ReadAll(cmd.InOrStdin())
 	}
-	text, err := os.ReadFile(file)
-	if errors.Is(err, fs.ErrNotExist) && cmd.Name() == "update" {
-		err = withHint(err, "this prints a document to change: %s show NAME -o json", cmd.Parent().CommandPath())
-	}
-	return text, err
+	return os.ReadFile(file)
 }

@@ -116,14 +116,14 @@ func addInvalid(ctx context.Context, c datastore.Client) error {
 
 // seed adds the node n2, whose agent does not run, with a block of the pool pods, and with an address and a spare of lan; and n4, which has no blocks.
 func seed(ctx context.Context, c datastore.Client) error {
-	_, err4 := c.CreateNode(ctx, "id-1", datastore.NodeSpec{Hostname: "n4", Addresses: []netip.Addr{netip.MustParseAddr("192.0.2.4")}, Epoch: 3})
-	_, err := c.CreateNode(ctx, "id-2", datastore.NodeSpec{Hostname: "n2", Addresses: []netip.Addr{netip.MustParseAddr("192.0.2.2")}, Epoch: 3})
+	err4 := c.SetNode(ctx, "id-1", datastore.NodeSpec{Hostname: "n4", Addresses: []netip.Addr{netip.MustParseAddr("192.0.2.4")}})
+	err := c.SetNode(ctx, "id-2", datastore.NodeSpec{Hostname: "n2", Addresses: []netip.Addr{netip.MustParseAddr("192.0.2.2")}})
 	for _, s := range []datastore.BlockSpec{
 		{Pool: "pods", CIDR: netip.MustParsePrefix("10.5.0.64/26"), InUse: true}, {Pool: "lan", CIDR: netip.MustParsePrefix("10.6.0.100/32"), Owner: "ns/db", InUse: true, MAC: "02:00:00:00:00:07"},
 		{Pool: "lan", CIDR: netip.MustParsePrefix("10.6.0.101/32")},
 	} {
 		p, perr := c.Pool(ctx, s.Pool)
-		s.Pool, s.Node = p.UID, "id-2"
+		s.Pool, s.PoolName, s.Node = p.UID, p.Name, "id-2"
 		_, berr := c.CreateBlock(ctx, s)
 		err = errors.Join(err, perr, berr)
 	}

@@ -91,7 +91,7 @@ func (c *config) routedMTU(n ipam.NetworkState) (int, error) {
 	case !found && n.VNI == 0:
 		return 0, cni.ConfigErrorf("network: %q connects its nodes without VXLAN; leave out the plugin vxlan", c.network())
 	case !found:
-		return 0, cni.Errorf(types.ErrTryAgainLater, "network: %q has no VXLAN device on this node; see: underlayctl network list", c.network())
+		return 0, cni.Errorf(types.ErrTryAgainLater, "network: %q has no VXLAN device on this node; see: underlayctl get networks", c.network())
 	case c.VNI != 0 && c.VNI != n.VNI:
 		return 0, cni.ConfigErrorf("vni: %d, and network %q has %d in the cluster; leave vni out", c.VNI, c.network(), n.VNI)
 	case c.Port != 0 && c.Port != n.Port:

@@ -80,7 +80,7 @@ func (c *config) segment(ctx context.Context) (ipam.Segment, error) {
 	n := networks[c.Name]
 	if n.VNI == 0 {
 		return ipam.Segment{}, &ipam.FieldError{Path: "vni", Code: ipam.CodeTryAgainLater,
-			Msg: "is missing, and the agent of this node does not know which one the cluster has chosen; see: underlayctl network list"}
+			Msg: "is missing, and the agent of this node does not know which one the cluster has chosen; see: underlayctl get networks"}
 	}
 	if n.Tenant != c.Tenant {
 		return ipam.Segment{}, cni.ConfigErrorf("tenant: network %q belongs to tenant %q, not to %q", c.Name, n.Tenant, c.Tenant)

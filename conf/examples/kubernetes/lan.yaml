@@ -3,11 +3,11 @@ kind: IPPool
 metadata:
   name: lan
 spec:
-  mode: flat
-  ranges:
-    - - subnet: 192.0.2.0/24
-        rangeStart: 192.0.2.100
-        rangeEnd: 192.0.2.199
+  ipv4:
+    ranges:
+      - subnet: 192.0.2.0/24
+        start: 192.0.2.100
+        end: 192.0.2.199
         gateway: 192.0.2.1
 ---
 apiVersion: underlay-cni.github.io/v1alpha1
@@ -15,7 +15,11 @@ kind: Network
 metadata:
   name: lan
 spec:
-  type: macvlan
-  interface: eth1
-  pool: lan
-  namespaces: [default]
+  type: Macvlan
+  macvlan:
+    parent: eth1
+  ipam:
+    pool: lan
+  namespaceSelector:
+    matchLabels:
+      kubernetes.io/metadata.name: default

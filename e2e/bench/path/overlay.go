@@ -6,7 +6,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"maps"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -73,18 +72,15 @@ func (b *bed) clustered(ctx context.Context, cfg Config, h *lab.Host, i int) err
 	if b.variant == HostgwBridge {
 		hostgw["bridge"] = "ul0"
 	}
-	network, chain := object{"type": "hostgw"}, []object{hostgw}
+	network, chain := "type: HostGW", []object{hostgw}
 	if b.variant == VXLAN {
-		network = object{"type": "vxlan", "vni": overlayVNI, "port": overlayPort}
+		network = fmt.Sprintf("type: VXLAN, vxlan: {vni: %d, port: %d}", overlayVNI, overlayPort)
 		chain = append(chain, object{"type": "vxlan", "mode": "routed"})
 	}
 	if i == 0 {
-		pool := object{"name": "pods", "mode": "routed", "ranges": [][]object{{{"subnet": "10.1.0.0/16"}}}}
-		maps.Copy(network, object{"name": "pods", "pool": "pods"})
-		if err := b.create(ctx, cfg, h, "pool", pool); err != nil {
-			return err
-		}
-		if err := b.create(ctx, cfg, h, "network", network); err != nil {
+		_, err := h.Apply(ctx, []string{filepath.Join(cfg.Bin, "underlayctl"), "--config", configOf(h)},
+			lab.Pool("pods", "mode: Routed, ipv4: {ranges: [{subnet: 10.1.0.0/16}]}"), lab.Network("pods", network+", ipam: {pool: pods}"))
+		if err != nil {
 			return err
 		}
 	}
@@ -131,18 +127,4 @@ func (b *bed) agent(ctx context.Context, cfg Config, h *lab.Host, conf object) e
 			return fmt.Errorf("the agent of %s is not ready: %w\n%s", h.Name, err, log.String())
 		}
 	}
-}
-
-// create creates an object in the datastore.
-func (b *bed) create(ctx context.Context, cfg Config, h *lab.Host, noun string, o object) error {
-	text, err := json.Marshal(o)
-	if err != nil {
-		return err
-	}
-	file := h.DataDir + "-" + noun + ".json"
-	if err := os.WriteFile(file, text, 0o600); err != nil {
-		return err
-	}
-	_, err = h.Exec(ctx, filepath.Join(cfg.Bin, "underlayctl"), "--config", configOf(h), noun, "create", file)
-	return err
 }

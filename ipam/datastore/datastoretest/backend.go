@@ -37,6 +37,7 @@ func TestBackend(t *testing.T, db Database) {
 	}{
 		{"changes compare UID and revision", changes},
 		{"objects of all kinds", kinds},
+		{"specification and status", status},
 		{"a deletion that waits", deleting},
 		{"lists and selectors", lists},
 		{"a list in pages", pages},
@@ -65,7 +66,7 @@ func TestBackend(t *testing.T, db Database) {
 // clean deletes all objects.
 func clean(ctx context.Context, t *testing.T, b datastore.Backend) {
 	t.Helper()
-	for _, kind := range []datastore.Kind{datastore.BlockKind, datastore.NetworkKind, datastore.PoolKind, datastore.NodeKind} {
+	for _, kind := range datastore.Kinds() {
 		for _, o := range list(ctx, t, b, kind, datastore.Selector{}).Objects {
 			if err := b.Delete(ctx, o); err != nil {
 				t.Fatal(err)
@@ -76,20 +77,19 @@ func clean(ctx context.Context, t *testing.T, b datastore.Backend) {
 
 const poolA, poolB = "0a0a0a0a-0000-4000-8000-00000000000a", "0b0b0b0b-0000-4000-8000-00000000000b"
 
-// block is the object of a block 10.5.0.<i>/32.
+// block is the object of a block 10.5.0.<i>/32. pool is a UID, whose first two characters are the name.
 func block(pool string, i int, node string) datastore.Object {
 	cidr := netip.PrefixFrom(netip.AddrFrom4([4]byte{10, 5, byte(i >> 8), byte(i)}), 32)
 	return datastore.Object{
-		Kind: datastore.BlockKind, Meta: datastore.Meta{Name: datastore.BlockName(pool, cidr)},
-		Index: datastore.Selector{Pool: pool, Node: datastore.NodeID(node)},
-		Spec:  fmt.Appendf(nil, `{"cidr":%q,"node":%q,"poolUID":%q}`, cidr, node, pool),
+		Kind: datastore.BlockKind, Meta: datastore.Meta{Name: datastore.BlockName(pool[:2], cidr)},
+		Spec: fmt.Appendf(nil, `{"cidr":%q,"node":%q,"pool":%q,"poolUID":%q}`, cidr, node, pool[:2], pool),
 	}
 }
 
 // owned is the object of a block that an owner uses on node-2.
 func owned(pool string, i int, owner string) datastore.Object {
 	o := block(pool, i, "node-2")
-	o.Index.Owner, o.Spec = owner, fmt.Appendf(o.Spec[:len(o.Spec)-1], `,"owner":%q}`, owner)
+	o.Spec = fmt.Appendf(o.Spec[:len(o.Spec)-1], `,"owner":%q}`, owner)
 	return o
 }
 
@@ -158,7 +158,7 @@ func changes(ctx context.Context, t *testing.T, db Database) {
 	want(t, "create what exists", err, datastore.ErrExists)
 
 	moved := first
-	moved.Spec, moved.Index = block(poolA, 1, "node-2").Spec, block(poolA, 1, "node-2").Index
+	moved.Spec = block(poolA, 1, "node-2").Spec
 	second := update(ctx, t, db.B, moved)
 	// An update without changes must also invalidate older requests.
 	third := update(ctx, t, db.B, second)
@@ -197,15 +197,20 @@ func changes(ctx context.Context, t *testing.T, db Database) {
 	want(t, "update of the object before", err, datastore.ErrConflict)
 }
 
+// poolSpec has all defaults, so that it is stored as it is.
+const poolSpec = `{"mode":"Flat","cooldown":"30s","quarantine":"10m","ipv4":{"ranges":[{"subnet":"10.5.0.0/24"}]}}`
+
 func kinds(ctx context.Context, t *testing.T, db Database) {
 	for _, o := range []datastore.Object{
-		{Kind: datastore.PoolKind, Meta: datastore.Meta{Name: "same"}, Spec: []byte(`{"mode":"flat","ranges":[[{"subnet":"10.5.0.0/24"}]]}`), Status: []byte(`{"usable":253,"free":250,"nodes":3}`)},
-		{Kind: datastore.NetworkKind, Meta: datastore.Meta{Name: "same"}, Spec: []byte(`{"type":"segment","vni":7}`)},
-		{Kind: datastore.NodeKind, Meta: datastore.Meta{Name: Nodes[0]}, Spec: []byte(`{"hostname":"a","addresses":["192.0.2.1"],"epoch":1}`)},
+		{Kind: datastore.PoolKind, Meta: datastore.Meta{Name: "same"}, Spec: []byte(poolSpec), Labels: map[string]string{"a": "b"}},
+		{Kind: datastore.NetworkKind, Meta: datastore.Meta{Name: "same"}, Spec: []byte(`{"type":"Segment"}`), Annotations: map[string]string{"a": "b"}},
+		{Kind: datastore.BGPKind, Meta: datastore.Meta{Name: "same"}, Spec: []byte(`{"localASN":65000,"holdTime":"9s","gracefulRestart":"2m"}`)},
+		{Kind: datastore.NodeKind, Meta: datastore.Meta{Name: Nodes[0]}, Spec: []byte(`{"hostname":"a","addresses":["192.0.2.1"]}`)},
+		{Kind: datastore.NodeStateKind, Meta: datastore.Meta{Name: Nodes[0]}, Spec: []byte(`{"epoch":1}`)},
 		block(poolA, 1, "node-1"),
 	} {
 		created := create(ctx, t, db.A, o)
-		o.Meta = created.Meta
+		o.Meta, o.CreatedAt = created.Meta, created.CreatedAt
 		equal(t, string(o.Kind), o, created)
 		updated := update(ctx, t, db.A, created)
 		got, err := db.B.Get(ctx, o.Kind, o.Name)
@@ -213,16 +218,44 @@ func kinds(ctx context.Context, t *testing.T, db Database) {
 			t.Fatal(err)
 		}
 		equal(t, string(o.Kind), updated, got)
-		l := list(ctx, t, db.B, o.Kind, datastore.Selector{})
-		if len(l.Objects) != 1 {
-			t.Fatalf("%d of kind %s", len(l.Objects), o.Kind)
+		for _, s := range []datastore.Selector{{}, {Name: o.Name}} {
+			l := list(ctx, t, db.B, o.Kind, s)
+			if len(l.Objects) != 1 {
+				t.Fatalf("%d of kind %s with %+v", len(l.Objects), o.Kind, s)
+			}
+			equal(t, string(o.Kind), updated, l.Objects[0])
 		}
-		equal(t, string(o.Kind), updated, l.Objects[0])
+		if l := list(ctx, t, db.B, o.Kind, datastore.Selector{Name: o.Name[:3]}); len(l.Objects) != 0 {
+			t.Errorf("a part of the name selects %d of kind %s", len(l.Objects), o.Kind)
+		}
 	}
 }
 
+// status: the specification and the status have different writers, and neither overwrites the other.
+func status(ctx context.Context, t *testing.T, db Database) {
+	first := create(ctx, t, db.A, datastore.Object{
+		Kind: datastore.NetworkKind, Meta: datastore.Meta{Name: "red"}, Labels: map[string]string{"a": "b"}, Spec: []byte(`{"type":"Segment"}`),
+	})
+	changed := first
+	changed.Spec, changed.Status, changed.Labels = []byte(`{"type":"Segment","mtu":1400}`), []byte(`{"vni":7}`), nil
+	got, err := db.A.UpdateStatus(ctx, changed)
+	if err != nil {
+		t.Fatal(err)
+	}
+	wanted := first
+	wanted.Revision, wanted.Generation, wanted.Status = got.Revision, 1, changed.Status
+	equal(t, "after a change of the status", wanted, got)
+	_, err = db.A.UpdateStatus(ctx, changed)
+	want(t, "status of an old revision", err, datastore.ErrConflict)
+
+	changed.Meta, changed.Status = got.Meta, nil
+	got = update(ctx, t, db.B, changed)
+	wanted.Revision, wanted.Generation, wanted.Spec = got.Revision, 2, changed.Spec
+	equal(t, "after a change of the specification", wanted, got)
+}
+
 func deleting(ctx context.Context, t *testing.T, db Database) {
-	o := create(ctx, t, db.A, datastore.Object{Kind: datastore.PoolKind, Meta: datastore.Meta{Name: "pods"}, Spec: []byte(`{"mode":"flat","ranges":[[{"subnet":"10.5.0.0/24"}]]}`)})
+	o := create(ctx, t, db.A, datastore.Object{Kind: datastore.PoolKind, Meta: datastore.Meta{Name: "pods"}, Spec: []byte(poolSpec)})
 	o.Deleting = true
 	o = update(ctx, t, db.A, o)
 	got, err := db.B.Get(ctx, o.Kind, o.Name)
@@ -321,7 +354,7 @@ func contend(ctx context.Context, t *testing.T, db Database) {
 					return
 				}
 				var n int
-				_, _ = fmt.Sscan(string(o.Index.Node), &n)
+				_, _ = fmt.Sscan(string(o.Index().Node), &n)
 				next := block(poolA, 1, fmt.Sprint(n+1))
 				next.Meta = o.Meta
 				if _, err = b.Update(ctx, next); err == nil {
@@ -334,8 +367,8 @@ func contend(ctx context.Context, t *testing.T, db Database) {
 		})
 	}
 	wg.Wait()
-	if o, err := db.A.Get(ctx, datastore.BlockKind, name); err != nil || o.Index.Node != datastore.NodeID(fmt.Sprint(workers*each)) {
-		t.Errorf("%s of %d updates are left, %v", o.Index.Node, workers*each, err)
+	if o, err := db.A.Get(ctx, datastore.BlockKind, name); err != nil || o.Index().Node != datastore.NodeID(fmt.Sprint(workers*each)) {
+		t.Errorf("%s of %d updates are left, %v", o.Index().Node, workers*each, err)
 	}
 }
 
@@ -346,14 +379,11 @@ func vnis(ctx context.Context, t *testing.T, db Database) {
 	for i := range n {
 		c := datastore.Client{Backend: []datastore.Backend{db.A, db.B}[i%2]}
 		wg.Go(func() {
-			net, err := c.CreateNetwork(ctx, datastore.Network{Meta: datastore.Meta{Name: fmt.Sprint("net-", i)}, NetworkSpec: datastore.NetworkSpec{Type: datastore.Segment}})
-			if err == nil {
-				net, err = c.AllocateVNI(ctx, net, 5000, 5000+n-1)
-			}
+			net, err := c.AllocateVNI(ctx, PutNetwork(t, c, fmt.Sprint("net-", i), "type: Segment"), 5000, 5000+n-1)
 			if err != nil {
 				t.Error(err)
 			}
-			got[i] = net.VNI
+			got[i] = net.VNI()
 		})
 	}
 	wg.Wait()
@@ -365,15 +395,12 @@ func vnis(ctx context.Context, t *testing.T, db Database) {
 
 func deletePool(ctx context.Context, t *testing.T, db Database) {
 	c := datastore.Client{Backend: db.A}
-	p, err := c.CreatePool(ctx, datastore.Pool{Meta: datastore.Meta{Name: "pods"}, PoolSpec: datastore.PoolSpec{Mode: datastore.Flat, Ranges: [][]json.RawMessage{{[]byte(`{"subnet":"10.5.0.0/24"}`)}}}})
+	p := PutPool(t, c, "pods", "ipv4: {ranges: [{subnet: 10.5.0.0/24}]}")
+	used, err := c.CreateBlock(ctx, datastore.BlockSpec{Pool: p.UID, PoolName: p.Name, CIDR: netip.MustParsePrefix("10.5.0.5/32"), Node: "node-1", Owner: "default/web", MAC: "02:00:00:00:00:01"})
 	if err != nil {
 		t.Fatal(err)
 	}
-	used, err := c.CreateBlock(ctx, datastore.BlockSpec{Pool: p.UID, CIDR: netip.MustParsePrefix("10.5.0.5/32"), Node: "node-1", Owner: "default/web", MAC: "02:00:00:00:00:01"})
-	if err != nil {
-		t.Fatal(err)
-	}
-	if _, err := c.CreateBlock(ctx, datastore.BlockSpec{Pool: p.UID, CIDR: netip.MustParsePrefix("10.5.0.6/32"), Owner: "default/db", ReservedAt: time.Now()}); err != nil {
+	if _, err := c.CreateBlock(ctx, datastore.BlockSpec{Pool: p.UID, PoolName: p.Name, CIDR: netip.MustParsePrefix("10.5.0.6/32"), Owner: "default/db", ReservedAt: time.Now()}); err != nil {
 		t.Fatal(err)
 	}
 	if left, err := c.DeletePool(ctx, "pods"); left != 1 || err != nil {

@@ -27,9 +27,15 @@ type key struct {
 	name string
 }
 
-// change of an object; the zero Object stands for none.
+// stored is an object with its index, which takes long to decode.
+type stored struct {
+	datastore.Object
+	index datastore.Selector
+}
+
+// change of an object; the zero value stands for none.
 type change struct {
-	old, now datastore.Object
+	old, now stored
 	revision int64
 }
 
@@ -37,7 +43,7 @@ type database struct {
 	mu       sync.Mutex
 	revision int64
 	uids     int
-	objects  map[key]datastore.Object
+	objects  map[key]stored
 	// history has the changes since the last compaction.
 	history   []change
 	compacted int64
@@ -57,7 +63,7 @@ type database struct {
 // NewFake returns an empty database.
 func NewFake() *Fake {
 	return &Fake{database: &database{
-		revision: 1, objects: make(map[key]datastore.Object), sessions: make(map[string]*session), changed: make(chan struct{}),
+		revision: 1, objects: make(map[key]stored), sessions: make(map[string]*session), changed: make(chan struct{}),
 	}}
 }
 
@@ -78,12 +84,12 @@ func (b *Fake) Get(ctx context.Context, kind datastore.Kind, name string) (datas
 	if !ok {
 		return datastore.Object{}, datastore.ErrNotFound
 	}
-	return o, nil
+	return o.Object, nil
 }
 
 // List implements datastore.Backend.
 func (b *Fake) List(ctx context.Context, kind datastore.Kind, s datastore.Selector) (datastore.List, error) {
-	if err := b.read(ctx, Request{Method: "List", Object: datastore.Object{Kind: kind, Index: s}}); err != nil {
+	if err := b.read(ctx, Request{Method: "List", Object: datastore.Object{Kind: kind}, Selector: s}); err != nil {
 		return datastore.List{}, err
 	}
 	b.mu.Lock()
@@ -91,15 +97,17 @@ func (b *Fake) List(ctx context.Context, kind datastore.Kind, s datastore.Select
 	l := datastore.List{Revision: b.revision}
 	for _, o := range b.objects {
 		if matches(kind, s, o) {
-			l.Objects = append(l.Objects, o)
+			l.Objects = append(l.Objects, o.Object)
 		}
 	}
 	slices.SortFunc(l.Objects, func(a, b datastore.Object) int { return strings.Compare(a.Name, b.Name) })
 	return l, nil
 }
 
-func matches(kind datastore.Kind, s datastore.Selector, o datastore.Object) bool {
-	return o.Kind == kind && (s.Pool == "" || s.Pool == o.Index.Pool) && (s.Node == "" || s.Node == o.Index.Node) && (s.Owner == "" || s.Owner == o.Index.Owner)
+func matches(kind datastore.Kind, s datastore.Selector, o stored) bool {
+	has := o.index
+	return o.Kind == kind && (s.Name == "" || s.Name == o.Name) &&
+		(s.Pool == "" || s.Pool == has.Pool) && (s.Node == "" || s.Node == has.Node) && (s.Owner == "" || s.Owner == has.Owner)
 }
 
 // Create implements datastore.Backend.
@@ -110,6 +118,11 @@ func (b *Fake) Create(ctx context.Context, o datastore.Object) (datastore.Object
 // Update implements datastore.Backend.
 func (b *Fake) Update(ctx context.Context, o datastore.Object) (datastore.Object, error) {
 	return b.change(ctx, Request{Method: "Update", Object: o})
+}
+
+// UpdateStatus implements datastore.Backend.
+func (b *Fake) UpdateStatus(ctx context.Context, o datastore.Object) (datastore.Object, error) {
+	return b.change(ctx, Request{Method: "UpdateStatus", Object: o})
 }
 
 // Delete implements datastore.Backend.
@@ -131,22 +144,25 @@ func (d *database) applyLocked(r Request) (datastore.Object, error) {
 		return datastore.Object{}, datastore.ErrConflict
 	}
 	d.revision++
-	o.Revision = d.revision
 	switch r.Method {
 	case "Create":
 		d.uids++
-		o.UID, o.Created = fmt.Sprintf("%08d-0000-4000-8000-000000000000", d.uids), o.Revision
-		d.objects[k] = o
+		o.UID, o.Created, o.Generation, o.Status = fmt.Sprintf("%08d-0000-4000-8000-000000000000", d.uids), d.revision, 1, nil
 	case "Update":
-		o.Created = old.Created
-		d.objects[k] = o
-	case "Delete":
-		delete(d.objects, k)
-		o = datastore.Object{}
+		o = old.Updated(o)
+	case "UpdateStatus":
+		o = old.Object
+		o.Status = r.Object.Status
 	}
-	d.history = append(d.history, change{old, o, d.revision})
+	o.Revision = d.revision
+	now := stored{o, o.Index()}
+	if d.objects[k] = now; r.Method == "Delete" {
+		delete(d.objects, k)
+		now = stored{}
+	}
+	d.history = append(d.history, change{old, now, d.revision})
 	d.notifyLocked()
-	return o, nil
+	return now.Object, nil
 }
 
 func (d *database) notifyLocked() {
@@ -156,7 +172,7 @@ func (d *database) notifyLocked() {
 
 // Watch implements datastore.Backend.
 func (b *Fake) Watch(ctx context.Context, kind datastore.Kind, s datastore.Selector, after int64, f func([]datastore.Event, int64) error) error {
-	if err := b.read(ctx, Request{Method: "Watch", Object: datastore.Object{Kind: kind, Index: s}}); err != nil {
+	if err := b.read(ctx, Request{Method: "Watch", Object: datastore.Object{Kind: kind}, Selector: s}); err != nil {
 		return err
 	}
 	b.mu.Lock()
@@ -196,10 +212,10 @@ func (d *database) eventsLocked(kind datastore.Kind, s datastore.Selector, after
 			continue
 		}
 		if matches(kind, s, c.now) {
-			events = append(events, datastore.Event{Object: c.now})
+			events = append(events, datastore.Event{Object: c.now.Object})
 		} else if matches(kind, s, c.old) {
 			c.old.Revision = c.revision
-			events = append(events, datastore.Event{Object: c.old, Deleted: true})
+			events = append(events, datastore.Event{Object: c.old.Object, Deleted: true})
 		}
 	}
 	return events
@@ -270,7 +286,7 @@ func (b *Fake) Sessions(ctx context.Context, prefix string) (map[string]string, 
 // Snapshot is a backup of the objects.
 type Snapshot struct {
 	revision int64
-	objects  map[key]datastore.Object
+	objects  map[key]stored
 }
 
 // Snapshot returns a backup of the database.

@@ -15,8 +15,10 @@ type Request struct {
 	Client string
 	// Method of datastore.Backend, such as "Update".
 	Method string
-	// Object to write. In a read, it has only the name or the selector.
+	// Object to write. In a read, it has only the kind, and the name if there is one.
 	Object datastore.Object
+	// Selector of a list or a watch.
+	Selector datastore.Selector
 }
 
 // Fault is what happens to a request. A read fails with ErrUnavailable for every fault except None.

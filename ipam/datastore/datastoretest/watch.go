@@ -41,7 +41,7 @@ func collect(ctx context.Context, b datastore.Backend, s datastore.Selector, aft
 }
 
 func describe(o datastore.Object) string {
-	return fmt.Sprint(o.Revision, " ", o.Name, " ", o.Index.Node)
+	return fmt.Sprint(o.Revision, " ", o.Name, " ", o.Index().Node)
 }
 
 func watch(ctx context.Context, t *testing.T, db Database) {

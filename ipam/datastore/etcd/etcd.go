@@ -1,14 +1,16 @@
 // Package etcd stores the datastore in an etcd cluster: your own, or the one of package embedded.
 //
-//	/underlay/<kind>/<name>            an object
-//	/underlay/node-block/<node>/...    a copy of each block, to list the blocks of a node
-//	/underlay/owner-block/<owner>/...  a copy of each block with an owner, to list the blocks of an owner
-//	/underlay/session/<name>           the holder of a session, with a lease
+//	/underlay/<resource>/<name>                   an object, such as ippools/lan, in JSON as kubectl prints it
+//	/underlay/pool-block/<pool UID>/...           a copy of each block, to list the blocks of a pool
+//	/underlay/node-block/<node>/<pool UID>/...    the same for the blocks of a node
+//	/underlay/owner-block/<owner>/<pool UID>/...  and for those of an owner
+//	/underlay/session/<name>                      the holder of a session, with a lease
 //
 // etcd compacts its history itself, if --auto-compaction-retention is set.
 package etcd
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"crypto/tls"
@@ -183,39 +185,45 @@ func (b *Backend) Close() error {
 	return b.opened.Close()
 }
 
-// record is the stored value of an object.
+// record is the stored value of an object. The revision is that of the key.
 type record struct {
-	UID string `json:"uid"`
+	datastore.Document
 	// Created is the revision of the creation. It is 0 in the first version, whose own revision it would be.
-	Created  int64              `json:"created,omitempty"`
-	Deleting bool               `json:"deleting,omitempty"`
-	Index    datastore.Selector `json:"index,omitzero"`
-	Spec     json.RawMessage    `json:"spec"`
-	Status   json.RawMessage    `json:"status,omitempty"`
+	Created int64 `json:"created,omitempty"`
 }
 
-func objectKey(kind datastore.Kind, name string) string { return root + string(kind) + "/" + name }
+func objectKey(kind datastore.Kind, name string) string { return root + kind.Resource() + "/" + name }
 
-// prefix returns the prefix of the keys that match a selector. The name of a block begins with its pool.
-func prefix(kind datastore.Kind, s datastore.Selector) string {
+// keyRange returns the first key that matches a selector, and the first one after it that does not.
+func keyRange(kind datastore.Kind, s datastore.Selector) (from, end string) {
 	pool := ""
 	if s.Pool != "" {
-		pool = s.Pool + "-"
+		pool = s.Pool + "/"
 	}
 	switch {
+	case s.Name != "":
+		return objectKey(kind, s.Name), objectKey(kind, s.Name) + "\x00"
 	case s.Node != "":
-		return root + "node-block/" + string(s.Node) + "/" + pool
+		from = root + "node-block/" + string(s.Node) + "/" + pool
 	case s.Owner != "":
-		return root + "owner-block/" + url.PathEscape(s.Owner) + "/" + pool // it has a slash
+		from = root + "owner-block/" + url.PathEscape(s.Owner) + "/" + pool // it has a slash
+	case s.Pool != "":
+		from = root + "pool-block/" + pool
+	default:
+		from = objectKey(kind, "")
 	}
-	return objectKey(kind, pool)
+	return from, clientv3.GetPrefixRangeEnd(from)
 }
 
-// copyKeys returns the keys of the copies by which the blocks of a node and of an owner are listed.
+// copyKeys returns the keys of the copies by which the blocks of a pool, a node and an owner are listed.
 func copyKeys(o datastore.Object) (keys []string) {
-	for _, s := range []datastore.Selector{{Node: o.Index.Node}, {Owner: o.Index.Owner}} {
-		if s != (datastore.Selector{}) {
-			keys = append(keys, prefix(o.Kind, s)+o.Name)
+	index := o.Index()
+	if index.Pool == "" {
+		return nil
+	}
+	for _, s := range []datastore.Selector{{Pool: index.Pool}, {Pool: index.Pool, Node: index.Node}, {Pool: index.Pool, Owner: index.Owner}} {
+		if prefix, _ := keyRange(o.Kind, s); !slices.Contains(keys, prefix+o.Name) {
+			keys = append(keys, prefix+o.Name)
 		}
 	}
 	return keys
@@ -224,13 +232,12 @@ func copyKeys(o datastore.Object) (keys []string) {
 func decode(kind datastore.Kind, kv *mvccpb.KeyValue) datastore.Object {
 	var r record
 	if json.Unmarshal(kv.Value, &r) != nil {
-		r = record{Spec: kv.Value} // the caller fails to decode this too, and reports an InvalidObject
+		r = record{Document: datastore.Document{Spec: kv.Value}} // the caller fails to decode this too, and reports an InvalidObject
 	}
-	name := string(kv.Key[strings.LastIndexByte(string(kv.Key), '/')+1:])
-	return datastore.Object{
-		Kind: kind, Index: r.Index, Spec: r.Spec, Status: r.Status,
-		Meta: datastore.Meta{Name: name, UID: r.UID, Revision: kv.ModRevision, Created: cmp.Or(r.Created, kv.ModRevision), Deleting: r.Deleting},
-	}
+	o := r.Object()
+	o.Kind, o.Name = kind, string(kv.Key[bytes.LastIndexByte(kv.Key, '/')+1:])
+	o.Revision, o.Created = kv.ModRevision, cmp.Or(r.Created, kv.ModRevision)
+	return o
 }
 
 // Get implements datastore.Backend.
@@ -262,8 +269,7 @@ func (b *Backend) read(ctx context.Context, key string, opts ...clientv3.OpOptio
 // List implements datastore.Backend.
 func (b *Backend) List(ctx context.Context, kind datastore.Kind, s datastore.Selector) (datastore.List, error) {
 	var l datastore.List
-	from := prefix(kind, s)
-	end := clientv3.GetPrefixRangeEnd(from)
+	from, end := keyRange(kind, s)
 	for {
 		r, err := b.read(ctx, from, clientv3.WithRange(end), clientv3.WithLimit(pageSize), clientv3.WithRev(l.Revision))
 		if err != nil {
@@ -274,6 +280,8 @@ func (b *Backend) List(ctx context.Context, kind datastore.Kind, s datastore.Sel
 			l.Objects = append(l.Objects, decode(kind, kv))
 		}
 		if !r.More {
+			// The copies of blocks are in the order of their pools' UIDs.
+			slices.SortFunc(l.Objects, func(a, b datastore.Object) int { return strings.Compare(a.Name, b.Name) })
 			return l, nil
 		}
 		from = string(r.Kvs[len(r.Kvs)-1].Key) + "\x00"
@@ -282,10 +290,8 @@ func (b *Backend) List(ctx context.Context, kind datastore.Kind, s datastore.Sel
 
 // Create implements datastore.Backend.
 func (b *Backend) Create(ctx context.Context, o datastore.Object) (datastore.Object, error) {
-	o.UID, o.Created = uuid.NewString(), 0
-	if o.Index.Pool != "" && !strings.HasPrefix(o.Name, o.Index.Pool+"-") {
-		return datastore.Object{}, fmt.Errorf("the name of a block must begin with the UID of its pool, %s", o.Index.Pool)
-	}
+	o.Meta = datastore.Meta{Name: o.Name, UID: uuid.NewString(), Generation: 1}
+	o.CreatedAt, o.Status = time.Now().UTC().Truncate(time.Second), nil
 	return b.write(ctx, o, datastore.Object{}, datastore.ErrExists)
 }
 
@@ -295,8 +301,18 @@ func (b *Backend) Update(ctx context.Context, o datastore.Object) (datastore.Obj
 	if err != nil {
 		return datastore.Object{}, err
 	}
-	o.Created = old.Created
-	return b.write(ctx, o, old, datastore.ErrConflict)
+	return b.write(ctx, old.Updated(o), old, datastore.ErrConflict)
+}
+
+// UpdateStatus implements datastore.Backend.
+func (b *Backend) UpdateStatus(ctx context.Context, o datastore.Object) (datastore.Object, error) {
+	old, err := b.current(ctx, o)
+	if err != nil {
+		return datastore.Object{}, err
+	}
+	now := old
+	now.Status = o.Status
+	return b.write(ctx, now, old, datastore.ErrConflict)
 }
 
 // Delete implements datastore.Backend.
@@ -328,7 +344,8 @@ func (b *Backend) current(ctx context.Context, o datastore.Object) (datastore.Ob
 // write stores o if the current version is still old. old is zero for a new object. If the version has changed, write returns
 // conflict.
 func (b *Backend) write(ctx context.Context, o, old datastore.Object, conflict error) (datastore.Object, error) {
-	text, err := json.Marshal(record{o.UID, o.Created, o.Deleting, o.Index, o.Spec, o.Status})
+	o.Revision = 0
+	text, err := json.Marshal(record{o.Document(), o.Created})
 	if err != nil {
 		return datastore.Object{}, err
 	}

@@ -65,7 +65,8 @@ func (b *Backend) watch(ctx context.Context, kind datastore.Kind, s datastore.Se
 		// Watches with the same metadata share a stream, whose token expires: etcd then refuses further ones.
 		watching = metadata.AppendToOutgoingContext(watching, "underlay-watch", fmt.Sprint(rand.Uint64()))
 	}
-	responses := client.Watch(watching, prefix(kind, s), clientv3.WithPrefix(), clientv3.WithRev(after+1), clientv3.WithPrevKV(), clientv3.WithProgressNotify())
+	from, end := keyRange(kind, s)
+	responses := client.Watch(watching, from, clientv3.WithRange(end), clientv3.WithRev(after+1), clientv3.WithPrevKV(), clientv3.WithProgressNotify())
 	check := time.NewTimer(0)
 	defer check.Stop()
 	for {

@@ -4,17 +4,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"net/netip"
 	"os"
 	"os/exec"
-	"reflect"
-	"slices"
 	"strings"
 	"testing"
 	"time"
-
-	"sigs.k8s.io/yaml"
 
 	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/ipam/datastore/datastoretest"
@@ -23,7 +18,7 @@ import (
 )
 
 const (
-	crds = "../../../conf/kubernetes/chart/templates/crds.yaml"
+	crds = "../../../conf/kubernetes/crds/underlay.yaml"
 	api  = "/apis/underlay-cni.github.io/v1alpha1/"
 )
 
@@ -84,46 +79,27 @@ func TestContract(t *testing.T) {
 	}
 }
 
-// TestSchema: the resource definitions have all fields of the specs, because the API
-// server drops unknown fields.
-func TestSchema(t *testing.T) {
+// TestNodeObjects: the objects of a node belong to its Node, and cannot be created without it.
+func TestNodeObjects(t *testing.T) {
 	t.Parallel()
-	text, err := os.ReadFile(crds)
-	if err != nil {
-		t.Fatal(err)
-	}
-	specs := map[string]any{"IPPool": datastore.PoolSpec{}, "Network": datastore.NetworkSpec{}, "IPBlock": datastore.BlockSpec{}}
-	for document := range strings.SplitSeq(string(text), "\n---\n") {
-		var d struct {
-			Spec struct {
-				Names    struct{ Kind string }
-				Versions []struct {
-					Schema struct {
-						OpenAPIV3Schema struct {
-							Properties struct {
-								Spec struct{ Properties map[string]any }
-							}
-						}
-					}
-				}
-			}
-		}
-		if err := yaml.Unmarshal([]byte(document), &d); err != nil {
+	s := newServer(t, "127.0.6.4", crds)
+	c := datastore.Client{Backend: connect(t, s)}
+	for epoch := range int64(2) {
+		if err := errors.Join(c.SetEpoch(t.Context(), "node-1", epoch), c.SetNode(t.Context(), "node-1", datastore.NodeSpec{Hostname: fmt.Sprint(epoch)})); err != nil {
 			t.Fatal(err)
 		}
-		if d.Spec.Names.Kind == "BGPConfiguration" {
-			continue // is no object of the datastore; see package config
+	}
+	for _, path := range []string{"nodestates", "nodeendpoints"} {
+		if got, err := s.Request("GET", api+path+"/node-1?pretty=false", ""); err != nil || !strings.Contains(got, `"ownerReferences":[{"apiVersion":"v1","kind":"Node","name":"node-1"`) {
+			t.Errorf("%s, %v", got, err)
 		}
-		var want []string
-		for f := range reflect.TypeOf(specs[d.Spec.Names.Kind]).Fields() {
-			name, _, _ := strings.Cut(f.Tag.Get("json"), ",")
-			want = append(want, name)
-		}
-		slices.Sort(want)
-		got := slices.Sorted(maps.Keys(d.Spec.Versions[0].Schema.OpenAPIV3Schema.Properties.Spec.Properties))
-		if !slices.Equal(got, want) {
-			t.Errorf("%s has the fields %q, want %q", d.Spec.Names.Kind, got, want)
-		}
+	}
+	if err := c.SetNode(t.Context(), "node-9", datastore.NodeSpec{}); !errors.Is(err, datastore.ErrNotFound) {
+		t.Errorf("without a Node: %v", err)
+	}
+	// What the schema refuses has certainly not been written.
+	if err := c.SetEpoch(t.Context(), "node-1", -1); err == nil || errors.Is(err, datastore.ErrOutcomeUnknown) {
+		t.Errorf("a negative epoch: %v", err)
 	}
 }
 
@@ -137,7 +113,7 @@ func TestNoCRDs(t *testing.T) {
 	_, list := b.List(t.Context(), o.Kind, datastore.Selector{})
 	_, create := b.Create(t.Context(), o)
 	for what, err := range map[string]error{"get": get, "list": list, "create": create, "delete": b.Delete(t.Context(), o)} {
-		if err == nil || errors.Is(err, datastore.ErrNotFound) || !strings.Contains(err.Error(), "kubectl apply -f conf/kubernetes/chart/templates/crds.yaml") {
+		if err == nil || errors.Is(err, datastore.ErrNotFound) || !strings.Contains(err.Error(), "kubectl apply -f conf/kubernetes/crds") {
 			t.Errorf("%s: %v", what, err)
 		}
 	}
@@ -149,7 +125,7 @@ func TestServerKilled(t *testing.T) {
 	t.Parallel()
 	server := newServer(t, "127.0.6.3", crds)
 	b := connect(t, server)
-	o := datastore.Object{Kind: datastore.NetworkKind, Meta: datastore.Meta{Name: "a"}, Spec: []byte(`{"type":"segment","vni":1}`)}
+	o := datastore.Object{Kind: datastore.NetworkKind, Meta: datastore.Meta{Name: "a"}, Spec: []byte(`{"type":"Segment"}`)}
 	first, err := b.Create(t.Context(), o)
 	if err != nil {
 		t.Fatal(err)
@@ -189,7 +165,7 @@ func TestDeletePool(t *testing.T) {
 	c := datastore.Client{Backend: connect(t, s)}
 	const path = api + "ippools"
 	if _, err := s.Request("POST", path, `{"apiVersion": "underlay-cni.github.io/v1alpha1", "kind": "IPPool", "metadata": {"name": "lan"},
-		"spec": {"mode": "flat", "quota": 0, "tenant": "", "routes": [], "ranges": [[{"subnet": "192.0.2.0/24"}]]}}`); err != nil {
+		"spec": {"quota": {}, "routes": [], "ipv4": {"ranges": [{"subnet": "192.0.2.0/24"}]}}}`); err != nil {
 		t.Fatal(err)
 	}
 	p, err := c.Pool(t.Context(), "lan")
@@ -200,10 +176,10 @@ func TestDeletePool(t *testing.T) {
 	if _, err = c.UpdatePoolStatus(t.Context(), p); err != nil {
 		t.Fatal(err)
 	}
-	if got, err := s.Request("GET", path+"/lan?pretty=false", ""); err != nil || !strings.Contains(got, `"spec":{"mode":"flat","quota":0,"ranges":[[{"subnet":"192.0.2.0/24"}]],"routes":[],"tenant":""}`) {
+	if got, err := s.Request("GET", path+"/lan?pretty=false", ""); err != nil || !strings.Contains(got, `"quota":{},"routes":[]}`) {
 		t.Errorf("the specification after a change of the status: %s, %v", got, err)
 	}
-	b, err := c.CreateBlock(t.Context(), datastore.BlockSpec{Pool: p.UID, CIDR: netip.MustParsePrefix("192.0.2.5/32"), Node: "n1", InUse: true})
+	b, err := c.CreateBlock(t.Context(), datastore.BlockSpec{Pool: p.UID, PoolName: "lan", CIDR: netip.MustParsePrefix("192.0.2.5/32"), Node: "n1", InUse: true})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -251,104 +227,26 @@ func TestAllocatedVNI(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	const spec = `{"guard":false,"pool":"pods","type":"vxlan"}`
+	const spec = `{"ipam":{"pool":"pods"},"type":"VXLAN"}`
 	for _, name := range []string{"a", "b"} {
 		write("POST", path, name, spec, "")
 	}
 	n, err := c.AllocateVNI(t.Context(), read("a"), 4096, 4100)
-	if err != nil || n.VNI != 4096 {
+	if err != nil || n.VNI() != 4096 {
 		t.Fatalf("%+v, %v", n, err)
 	}
 	if got, err := s.Request("GET", path+"/a?pretty=false", ""); err != nil || !strings.Contains(got, `"spec":`+spec+`,"status":{"vni":4096}`) {
 		t.Errorf("the network is stored as %s, %v", got, err)
 	}
 	write("PUT", path+"/a", "a", spec, fmt.Sprint(n.Revision))
-	if got := read("a"); !reflect.DeepEqual(got.NetworkSpec, n.NetworkSpec) {
+	if got := read("a"); got.VNI() != n.VNI() {
 		t.Errorf("after it was replaced: %+v, want %+v", got, n)
 	}
-	if b, err := c.AllocateVNI(t.Context(), read("b"), 4096, 4100); err != nil || b.VNI != 4097 {
+	if b, err := c.AllocateVNI(t.Context(), read("b"), 4096, 4100); err != nil || b.VNI() != 4097 {
 		t.Errorf("the other network has %+v, %v", b, err)
 	}
-	write("PUT", path+"/a", "a", `{"pool":"pods","type":"hostgw"}`, fmt.Sprint(read("a").Revision))
-	if got := read("a"); got.VNI != 0 || got.Port != 0 {
+	write("PUT", path+"/a", "a", `{"ipam":{"pool":"pods"},"type":"HostGW"}`, fmt.Sprint(read("a").Revision))
+	if got := read("a"); got.VNI() != 0 || got.Port() != 0 {
 		t.Errorf("with the type hostgw: %+v", got)
-	}
-}
-
-// TestInvalid: a request that violates the schema returns a definite error.
-func TestInvalid(t *testing.T) {
-	t.Parallel()
-	s := newServer(t, "127.0.6.4", crds)
-	b := connect(t, s)
-	pool := datastore.Object{Kind: datastore.PoolKind, Meta: datastore.Meta{Name: "pods"}, Spec: []byte(`{"mode":"flat","ranges":[[{"subnet":"10.5.0.0/24"}]]}`)}
-	created, err := b.Create(t.Context(), pool)
-	if err != nil {
-		t.Fatal(err)
-	}
-	update := func(spec string) error {
-		created.Spec = []byte(spec)
-		_, err := b.Update(t.Context(), created)
-		return err
-	}
-	status := func(status string) {
-		t.Helper()
-		if _, err := s.Request("PUT", api+"ippools/pods/status", fmt.Sprintf(`{apiVersion: underlay-cni.github.io/v1alpha1, kind: IPPool, metadata: {name: pods, resourceVersion: "%d"},
-			spec: {mode: flat, ranges: [[{subnet: 10.5.0.0/24}]]}, status: %s}`, created.Revision, status)); err != nil {
-			t.Fatal(err)
-		}
-		if created, err = b.Get(t.Context(), created.Kind, created.Name); err != nil {
-			t.Fatal(err)
-		}
-	}
-	const small, invalid = `{"mode":"routed","blockSize":28,"ranges":[[{"subnet":"10.5.0.0/28"}]]}`, `conditions: [{type: Ready, status: "False", reason: Invalid, message: "", lastTransitionTime: "2026-01-01T00:00:00Z"}]`
-	refused := func(err error, want string) {
-		t.Helper()
-		if err == nil || !strings.Contains(err.Error(), want) || errors.Is(err, datastore.ErrOutcomeUnknown) {
-			t.Errorf("%v, want %q", err, want)
-		}
-	}
-	pool.Name, pool.Spec = "other", []byte(`{"mode":"flat"}`)
-	_, err = b.Create(t.Context(), pool)
-	refused(err, "spec.ranges: Required value")
-	refused(update(small), "blockSize and blockSizeIPv6 cannot be changed")
-	status("{usable: 0, " + invalid + "}")
-	refused(update(small), "blockSize and blockSizeIPv6 cannot be changed")
-	status("{" + invalid + "}")
-	if err := update(small); err != nil {
-		t.Errorf("a pool that was never valid cannot be corrected: %v", err)
-	}
-	const ipRanges, lan, bgp = "ranges: [[{subnet: 10.5.0.0/24}]]", "pool: lan, interface: eth1, type: ", "as: 65000, "
-	for _, tt := range []struct{ path, spec, want string }{
-		{"ippools", "mode: flat, sticky: preferred, stickyFor: 1h30m, cooldown: 0s, namespaces: [shop], " + ipRanges, ""},
-		{"ippools", "mode: flat, namespaces: [], " + ipRanges, "spec.namespaces"},
-		{"ippools", "mode: routed, sticky: preferred, " + ipRanges, "sticky needs mode flat"},
-		{"ippools", "mode: flat, sticky: required, blockSize: 28, " + ipRanges, "sticky needs mode flat"},
-		{"ippools", "mode: flat, stickyFor: 1h, " + ipRanges, "stickyFor needs sticky"},
-		{"ippools", "mode: flat, cooldown: 1 day, " + ipRanges, "spec.cooldown"},
-		{"ippools", "mode: flat, ranges: [[{subnet: 10.5.0.0/33}]]", "subnet"},
-		{"networks", lan + "macvlan, mode: private, guard: true, services: [10.96.0.0/12]", ""},
-		{"networks", lan + "ipvlan, mode: l3s", ""},
-		{"networks", lan + "macvlan, mode: l2", "macvlan has the modes"},
-		{"networks", "pool: lan, type: hostgw, mode: bridge", "macvlan has the modes"},
-		{"networks", lan + "ipvlan, mode: l3, guard: true", "guard needs the mode"},
-		{"networks", lan + "macvlan, mode: private, services: [10.96.0.0/12]", "services need the mode bridge"},
-		{"bgpconfigurations", bgp + "holdTime: 1m30s, gracefulRestart: 0s, bfd: 300ms, routers: [{address: 192.0.2.1}, {address: '2001:db8::1'}], announce: [192.0.2.0/32]", ""},
-		{"bgpconfigurations", bgp + "holdTime: 9", "spec.holdTime"},
-		{"bgpconfigurations", bgp + "holdTime: 1s", "is not between 3s and 65535s"},
-		{"bgpconfigurations", bgp + "gracefulRestart: 2h", "is longer than 4095s"},
-		{"bgpconfigurations", bgp + "bfd: 10ms", "is not between 100ms and 1m"},
-		{"bgpconfigurations", bgp + "routers: [{address: 192.0.2.256}]", "spec.routers[0].address"},
-		{"bgpconfigurations", bgp + "routers: [{address: 'fe80::1'}]", "set interface instead"},
-		{"bgpconfigurations", bgp + "announce: [192.0.2.1]", "spec.announce[0]"},
-		{"bgpconfigurations", bgp + "nodeSelector: {matchExpressions: [{key: rack, operator: In, values: [a]}, {key: rack, operator: Exists}]}", ""},
-		{"bgpconfigurations", bgp + "nodeSelector: {matchExpressions: [{key: rack, operator: In}]}", "In and NotIn need values"},
-		{"bgpconfigurations", bgp + "nodeSelector: {matchExpressions: [{key: rack, operator: NotIn, values: []}]}", "In and NotIn need values"},
-		{"bgpconfigurations", bgp + "nodeSelector: {matchExpressions: [{key: rack, operator: Exists, values: [a]}]}", "In and NotIn need values"},
-	} {
-		kind := map[string]string{"ippools": "IPPool", "networks": "Network", "bgpconfigurations": "BGPConfiguration"}[tt.path]
-		_, err := s.Request("POST", api+tt.path, fmt.Sprintf(`{apiVersion: underlay-cni.github.io/v1alpha1, kind: %s, metadata: {generateName: x}, spec: {%s}}`, kind, tt.spec))
-		if (err == nil) != (tt.want == "") || err != nil && !strings.Contains(err.Error(), tt.want) {
-			t.Errorf("%s: %v, want %q", tt.spec, err, tt.want)
-		}
 	}
 }

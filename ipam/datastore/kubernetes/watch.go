@@ -34,11 +34,8 @@ func (b *Backend) Watch(ctx context.Context, kind datastore.Kind, s datastore.Se
 
 // stream reports the events of one request to watch, and returns io.EOF when the server ended it.
 func (b *Backend) stream(ctx context.Context, kind datastore.Kind, s datastore.Selector, after *int64, f func([]datastore.Event, int64) error) error {
-	r := b.client.Get().AbsPath(b.path(kind)).Param("watch", "1").Param("allowWatchBookmarks", "1").
-		Param("resourceVersion", strconv.FormatInt(*after, 10)).Param("labelSelector", selector(s))
-	if kind == datastore.NodeKind {
-		r = r.SetHeader("Accept", "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1")
-	}
+	r := b.client.Get().AbsPath(path(kind)).Param("watch", "1").Param("allowWatchBookmarks", "1").
+		Param("resourceVersion", strconv.FormatInt(*after, 10)).Param("fieldSelector", fieldSelector(s))
 	body, err := r.Stream(ctx)
 	if err != nil {
 		return watchError(ctx, err)
@@ -67,10 +64,10 @@ func (b *Backend) stream(ctx context.Context, kind datastore.Kind, s datastore.S
 		if err := json.Unmarshal(e.Object, &r); err != nil {
 			return watchError(ctx, err)
 		}
-		o, exists := object(kind, r)
+		o := r.object(kind)
 		*after = o.Revision
 		if e.Type != "BOOKMARK" {
-			events = append(events, datastore.Event{Object: o, Deleted: e.Type == "DELETED" || !exists})
+			events = append(events, datastore.Event{Object: o, Deleted: e.Type == "DELETED"})
 		}
 		if lines.Buffered() > 0 && len(events) < maxBatch {
 			continue

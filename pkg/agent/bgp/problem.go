@@ -114,9 +114,9 @@ func (r reason) explain(as uint32, p peer, answers bool) string {
 	case r.closed:
 		return "the router closes the connection; add this node there as a neighbor"
 	case r.received && r.code == open && r.subcode == bgp.BGP_ERROR_SUB_BAD_PEER_AS:
-		return fmt.Sprintf(`the router expects another AS number than %d; change "bgp.as" or the remote AS of this node on the router`, as)
+		return fmt.Sprintf(`the router expects another AS number than %d; change "bgp.localASN" or the remote AS of this node on the router`, as)
 	case r.code == open && r.subcode == bgp.BGP_ERROR_SUB_BAD_PEER_AS:
-		return fmt.Sprintf(`the router has another AS number than %d; correct "as" of the router in "bgp.routers"`, p.AS)
+		return fmt.Sprintf(`the router has another AS number than %d; correct "peerASN" of the router in "bgp.peers"`, p.AS)
 	case r.code == open && r.subcode == bgp.BGP_ERROR_SUB_BAD_BGP_IDENTIFIER:
 		return "the router has the same router ID as this node; change that of the router"
 	case r.received && r.code == cease && r.subcode == bgp.BGP_ERROR_SUB_CONNECTION_REJECTED,

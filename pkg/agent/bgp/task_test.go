@@ -595,8 +595,8 @@ func TestReasons(t *testing.T) {
 	}{
 		{name: "wrong password", as: 65101, options: []string{"passwordFile"}, router: wrong, want: `check whether it has the password of "passwordFile"`},
 		{name: "no password", as: 65101, options: []string{"passwordFile"}, want: `set "passwordFile"`},
-		{name: "another AS of the node", as: 65102, want: `expects another AS number than 65101; change "bgp.as"`},
-		{name: "another AS of the router", as: 65101, want: `has another AS number than 65009; correct "as"`,
+		{name: "another AS of the node", as: 65102, want: `expects another AS number than 65101; change "bgp.localASN"`},
+		{name: "another AS of the router", as: 65101, want: `has another AS number than 65009; correct "peerASN"`,
 			router: func(*bed) config.BGPRouter { return config.BGPRouter{AS: 65009} }},
 	} {
 		t.Run(tt.name, func(t *testing.T) {

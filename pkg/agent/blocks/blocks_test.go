@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -28,6 +27,7 @@ import (
 	"github.com/underlay-cni/underlay/ipam/datastore/datastoretest"
 	"github.com/underlay-cni/underlay/ipam/ledger"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
+	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
 	"github.com/underlay-cni/underlay/pkg/testutil"
 )
 
@@ -127,12 +127,19 @@ func (n *node) add(t *testing.T, pool, container string) (netip.Addr, error) {
 	}
 }
 
-func createPool(t *testing.T, b datastore.Backend, name, subnet, mode string) {
+func putPool(t *testing.T, b datastore.Backend, name, spec string) datastore.Pool {
 	t.Helper()
-	s := datastore.PoolSpec{Mode: mode, Ranges: [][]json.RawMessage{{json.RawMessage(fmt.Sprintf(`{"subnet": %q}`, subnet))}}, Cooldown: "0s"}
-	if _, err := (datastore.Client{Backend: b}).CreatePool(t.Context(), datastore.Pool{Meta: datastore.Meta{Name: name}, PoolSpec: s}); err != nil {
-		t.Fatal(err)
+	return datastoretest.PutPool(t, datastore.Client{Backend: b}, name, spec)
+}
+
+// createPool creates a pool without cooldown. The first address of a flat one is its gateway.
+func createPool(t *testing.T, b datastore.Backend, name, subnet string, mode v1alpha1.PoolMode) {
+	t.Helper()
+	gateway := ""
+	if mode == v1alpha1.PoolFlat {
+		gateway = ", gateway: " + netip.MustParsePrefix(subnet).Addr().Next().String()
 	}
+	putPool(t, b, name, fmt.Sprintf("mode: %s, cooldown: 0s, ipv4: {ranges: [{subnet: %s%s}]}", mode, subnet, gateway))
 }
 
 // TestFlatPool: nodes can use a pool to its last address, and get addresses that others
@@ -140,7 +147,7 @@ func createPool(t *testing.T, b datastore.Backend, name, subnet, mode string) {
 func TestFlatPool(t *testing.T) {
 	t.Parallel()
 	b := datastoretest.NewFake()
-	createPool(t, b, "lan", "192.0.2.0/29", datastore.Flat)
+	createPool(t, b, "lan", "192.0.2.0/29", v1alpha1.PoolFlat)
 	nodes := []*node{start(t, b, "n1", t.TempDir()), start(t, b, "n2", t.TempDir())}
 	got := make(map[netip.Addr]string)
 	for i := range 5 { // six hosts, minus the gateway
@@ -171,10 +178,7 @@ func TestFlatPool(t *testing.T) {
 func TestCooldown(t *testing.T) {
 	t.Parallel()
 	b := datastoretest.NewFake()
-	s := datastore.PoolSpec{Mode: datastore.Flat, Ranges: [][]json.RawMessage{{json.RawMessage(`{"subnet": "192.0.2.0/30"}`)}}} // one address
-	if _, err := (datastore.Client{Backend: b}).CreatePool(t.Context(), datastore.Pool{Meta: datastore.Meta{Name: "lan"}, PoolSpec: s}); err != nil {
-		t.Fatal(err)
-	}
+	putPool(t, b, "lan", "ipv4: {ranges: [{subnet: 192.0.2.0/30, gateway: 192.0.2.1}]}") // one address
 	n := start(t, b, "n1", t.TempDir())
 	for _, name := range []string{"c1", "c2"} {
 		if _, err := n.add(t, "lan", name); err != nil {
@@ -190,7 +194,7 @@ func TestCooldown(t *testing.T) {
 func TestNoLists(t *testing.T) {
 	t.Parallel()
 	b := datastoretest.NewFake()
-	createPool(t, b, "lan", "10.5.0.0/16", datastore.Flat)
+	createPool(t, b, "lan", "10.5.0.0/16", v1alpha1.PoolFlat)
 	n := start(t, b, "n1", t.TempDir())
 	eventually(t, "cached", func() bool { return n.cluster().OwnBlocks != nil })
 	var lists atomic.Int32
@@ -227,11 +231,7 @@ func TestNoLists(t *testing.T) {
 func TestQuotaSpares(t *testing.T) {
 	t.Parallel()
 	b := datastoretest.NewFake()
-	s := datastore.PoolSpec{Mode: datastore.Flat, Ranges: [][]json.RawMessage{{json.RawMessage(`{"subnet": "10.5.0.0/16"}`)}}, Quota: 50}
-	pool, err := (datastore.Client{Backend: b}).CreatePool(t.Context(), datastore.Pool{Meta: datastore.Meta{Name: "lan"}, PoolSpec: s})
-	if err != nil {
-		t.Fatal(err)
-	}
+	pool := putPool(t, b, "lan", "ipv4: {ranges: [{subnet: 10.5.0.0/16}]}, quota: {total: 50}")
 	for i := range 4 {
 		n := start(t, b, fmt.Sprint("n", i), t.TempDir())
 		eventually(t, "the pool has a status", func() bool { return n.Pools()[pool.UID].ClusterFree > 0 })
@@ -248,7 +248,7 @@ func TestQuotaSpares(t *testing.T) {
 func TestDeletePool(t *testing.T) {
 	t.Parallel()
 	b := datastoretest.NewFake()
-	createPool(t, b, "lan", "192.0.2.0/29", datastore.Flat)
+	createPool(t, b, "lan", "192.0.2.0/29", v1alpha1.PoolFlat)
 	n := start(t, b, "n1", t.TempDir())
 	if _, err := n.add(t, "lan", "c1"); err != nil {
 		t.Fatal(err)
@@ -266,8 +266,8 @@ func TestDeletePool(t *testing.T) {
 func TestInvalidNode(t *testing.T) {
 	t.Parallel()
 	b, ctx := datastoretest.NewFake(), t.Context()
-	createPool(t, b, "lan", "192.0.2.0/29", datastore.Flat)
-	if _, err := b.Create(ctx, datastore.Object{Kind: datastore.NodeKind, Meta: datastore.Meta{Name: "newer"}, Spec: []byte(`{"epoch":"1"}`)}); err != nil {
+	createPool(t, b, "lan", "192.0.2.0/29", v1alpha1.PoolFlat)
+	if _, err := b.Create(ctx, datastore.Object{Kind: datastore.NodeKind, Meta: datastore.Meta{Name: "newer"}, Spec: []byte(`{"addresses":"none"}`)}); err != nil {
 		t.Fatal(err)
 	}
 	c := datastore.Client{Backend: b}
@@ -277,13 +277,13 @@ func TestInvalidNode(t *testing.T) {
 	}
 	blocks := map[datastore.NodeID]netip.Prefix{"newer": netip.MustParsePrefix("192.0.2.2/32"), "removed": netip.MustParsePrefix("192.0.2.3/32")}
 	for node, cidr := range blocks {
-		if _, err := c.CreateBlock(ctx, datastore.BlockSpec{Pool: p.UID, CIDR: cidr, Node: node}); err != nil {
+		if _, err := c.CreateBlock(ctx, datastore.BlockSpec{Pool: p.UID, PoolName: p.Name, CIDR: cidr, Node: node}); err != nil {
 			t.Fatal(err)
 		}
 	}
 	start(t, b, "n1", t.TempDir())
 	requested := func(node datastore.NodeID) bool {
-		r, err := c.Block(ctx, p.UID, blocks[node])
+		r, err := c.Block(ctx, p.Name, blocks[node])
 		return err == nil && !r.ReleaseRequestedAt.IsZero()
 	}
 	eventually(t, "requested from the removed node", func() bool { return requested("removed") })
@@ -348,19 +348,9 @@ func TestUnknownPool(t *testing.T) {
 func TestRequestedAddress(t *testing.T) {
 	t.Parallel()
 	b := datastoretest.NewFake()
-	for _, text := range []string{
-		`{"name": "lan", "mode": "flat", "ranges": [[{"subnet": "192.0.2.0/24", "rangeStart": "192.0.2.100", "rangeEnd": "192.0.2.199"}]]}`,
-		`{"name": "db", "mode": "flat", "ranges": [[{"subnet": "192.0.2.0/24", "rangeStart": "192.0.2.200"}]]}`,
-		`{"name": "red", "tenant": "red", "mode": "flat", "ranges": [[{"subnet": "192.0.2.0/24"}]]}`,
-	} {
-		p, err := datastore.LoadPool([]byte(text))
-		if err == nil {
-			_, err = datastore.Client{Backend: b}.CreatePool(t.Context(), p)
-		}
-		if err != nil {
-			t.Fatal(err)
-		}
-	}
+	putPool(t, b, "lan", "ipv4: {ranges: [{subnet: 192.0.2.0/24, start: 192.0.2.100, end: 192.0.2.199}]}")
+	putPool(t, b, "db", "ipv4: {ranges: [{subnet: 192.0.2.0/24, start: 192.0.2.200}]}")
+	putPool(t, b, "red", "tenant: red, ipv4: {ranges: [{subnet: 192.0.2.0/24}]}")
 	n, other := start(t, b, "n1", t.TempDir()), start(t, b, "n2", t.TempDir())
 	other.setAddresses([]netip.Addr{netip.MustParseAddr("192.0.2.12"), netip.MustParseAddr("192.0.2.112")})
 	eventually(t, "the addresses of n2 are known", func() bool {
@@ -411,7 +401,7 @@ func TestReadErrors(t *testing.T) {
 func TestClaimMetric(t *testing.T) {
 	t.Parallel()
 	b, r := datastoretest.NewFake(), prometheus.NewRegistry()
-	createPool(t, b, "lan", "192.0.2.0/24", datastore.Flat)
+	createPool(t, b, "lan", "192.0.2.0/24", v1alpha1.PoolFlat)
 	n := start(t, b, "n1", t.TempDir())
 	r.MustRegister(n.metrics.claims)
 	claim := func(change func(cancel func())) error {
@@ -514,7 +504,7 @@ func TestReconnect(t *testing.T) {
 func TestRestart(t *testing.T) {
 	t.Parallel()
 	b, dir := datastoretest.NewFake(), t.TempDir()
-	createPool(t, b, "pods", "10.5.0.0/16", datastore.Routed)
+	createPool(t, b, "pods", "10.5.0.0/16", v1alpha1.PoolRouted)
 	n := start(t, b, "n1", dir)
 	first, err := n.add(t, "pods", "c1")
 	if err != nil {
@@ -552,10 +542,7 @@ func TestShutdown(t *testing.T) {
 	t.Parallel()
 	for _, shutsDown := range []bool{false, true} {
 		b := datastoretest.NewFake()
-		s := datastore.PoolSpec{Mode: datastore.Flat, Ranges: [][]json.RawMessage{{json.RawMessage(`{"subnet": "192.0.2.0/29"}`)}}, Cooldown: "1h"}
-		if _, err := (datastore.Client{Backend: b}).CreatePool(t.Context(), datastore.Pool{Meta: datastore.Meta{Name: "lan"}, PoolSpec: s}); err != nil {
-			t.Fatal(err)
-		}
+		putPool(t, b, "lan", "ipv4: {ranges: [{subnet: 192.0.2.0/29, gateway: 192.0.2.1}]}, cooldown: 1h")
 		n := start(t, b, "n1", t.TempDir())
 		n.publish(state.Results{Node: &state.Node{ShutsDown: shutsDown}})
 		eventually(t, "published", func() bool { return n.State.Snapshot().Node != nil })
@@ -581,7 +568,7 @@ func TestShutdown(t *testing.T) {
 func TestFullDisk(t *testing.T) {
 	t.Parallel()
 	b, dir := datastoretest.NewFake(), t.TempDir()
-	createPool(t, b, "lan", "192.0.2.0/24", datastore.Flat)
+	createPool(t, b, "lan", "192.0.2.0/24", v1alpha1.PoolFlat)
 	if err := os.Mkdir(filepath.Join(dir, "node.json"), 0o755); err != nil { // no file can replace it
 		t.Fatal(err)
 	}
@@ -597,7 +584,7 @@ func TestFullDisk(t *testing.T) {
 func TestLedgerLost(t *testing.T) {
 	t.Parallel()
 	b := datastoretest.NewFake()
-	createPool(t, b, "lan", "192.0.2.0/24", datastore.Flat)
+	createPool(t, b, "lan", "192.0.2.0/24", v1alpha1.PoolFlat)
 	n := start(t, b, "n1", t.TempDir())
 	if _, err := n.add(t, "lan", "c1"); err != nil {
 		t.Fatal(err)
@@ -614,40 +601,39 @@ func TestLedgerLost(t *testing.T) {
 // TestPoolStatus: the status of a pool is written when it has changed much, and then causes no sync of blocks.
 func TestPoolStatus(t *testing.T) {
 	t.Parallel()
-	old := datastore.PoolStatus{Usable: 200, Free: 100, Nodes: 50}
-	for now, want := range map[datastore.PoolStatus]bool{
-		{Usable: 200, Free: 94, Nodes: 53}:                   true,
-		{Usable: 200, Free: 93, Nodes: 50}:                   false,
-		{Usable: 200, Free: 100, Nodes: 46}:                  false,
-		{Usable: 201, Free: 100, Nodes: 50}:                  false,
-		{Usable: 200, Free: 100, Nodes: 50, Reason: "other"}: false,
+	old := v1alpha1.IPPoolStatus{Usable: 200, Free: 100, Nodes: 50}
+	for now, want := range map[*v1alpha1.IPPoolStatus]bool{
+		{Usable: 200, Free: 94, Nodes: 53}:  true,
+		{Usable: 200, Free: 93, Nodes: 50}:  false,
+		{Usable: 200, Free: 100, Nodes: 46}: false,
+		{Usable: 201, Free: 100, Nodes: 50}: false,
 	} {
-		if isSimilar(now, old) != want {
+		if isSimilar(*now, old) != want {
 			t.Errorf("%+v is similar to %+v: %t, want %t", now, old, !want, want)
 		}
 	}
 
 	// With "required", reserved addresses are not free.
 	reserved := []datastore.Block{{BlockSpec: datastore.BlockSpec{CIDR: netip.MustParsePrefix("192.0.2.9/32"), Owner: "default/web-5d8f"}}}
-	for sticky, free := range map[ipam.Sticky]uint64{ipam.StickyPreferred: 5, ipam.StickyRequired: 4} {
-		s := datastore.PoolSpec{Mode: datastore.Flat, Ranges: [][]json.RawMessage{{json.RawMessage(`{"subnet": "192.0.2.8/29", "gateway": "192.0.2.14"}`)}}, Sticky: string(sticky)}
-		if got := poolStatus(datastore.Pool{PoolSpec: s}, reserved).Free; got != free {
+	for sticky, free := range map[string]int64{"Preferred": 5, "Required": 4} {
+		p := datastoretest.Pool("lan", "ipv4: {ranges: [{subnet: 192.0.2.8/29, gateway: 192.0.2.14}]}, sticky: "+sticky)
+		if got := poolStatus(p, reserved).Free; got != free {
 			t.Errorf("%s: %d addresses are free, want %d", sticky, got, free)
 		}
 	}
 
 	// A quota counts whole blocks, also the addresses that no container can have.
 	held := []datastore.Block{{BlockSpec: datastore.BlockSpec{CIDR: netip.MustParsePrefix("192.0.2.0/26"), Node: "n1"}}}
-	for quota, free := range map[int64]uint64{64: 0, 127: 0, 128: 64, 0: 183} {
-		s := datastore.PoolSpec{Mode: datastore.Routed, Quota: quota, Ranges: [][]json.RawMessage{{json.RawMessage(`{"subnet": "192.0.2.0/24"}`)}}}
-		if got := poolStatus(datastore.Pool{PoolSpec: s}, held).Free; got != free {
+	for quota, free := range map[int64]int64{64: 0, 127: 0, 128: 64, 0: 183} {
+		p := datastoretest.Pool("pods", fmt.Sprintf("mode: Routed, ipv4: {ranges: [{subnet: 192.0.2.0/24}]}, quota: {total: %d}", quota))
+		if got := poolStatus(p, held).Free; got != free {
 			t.Errorf("quota %d: %d addresses are free, want %d", quota, got, free)
 		}
 	}
 
 	synctest.Test(t, func(t *testing.T) {
 		b := datastoretest.NewFake()
-		createPool(t, b, "lan", "192.0.2.0/24", datastore.Flat)
+		createPool(t, b, "lan", "192.0.2.0/24", v1alpha1.PoolFlat)
 		n := newTask(t, b, "n1", t.TempDir(), slog.New(slog.DiscardHandler))
 		n.Leader = nil
 		n.State.Add(n)
@@ -655,7 +641,7 @@ func TestPoolStatus(t *testing.T) {
 		for i := range 2 {
 			time.Sleep(time.Minute)
 			p, syncs := n.cluster().Pools[0], promtest.ToFloat64(n.metrics.syncs.WithLabelValues("ok"))
-			p.Status = datastore.PoolStatus{Nodes: i + 1}
+			p.Status = v1alpha1.IPPoolStatus{Nodes: int32(i + 1)}
 			if _, err := n.Client.UpdatePoolStatus(t.Context(), p); err != nil {
 				t.Fatal(err)
 			}
@@ -671,7 +657,7 @@ func TestPoolStatus(t *testing.T) {
 func TestPoolMetrics(t *testing.T) {
 	t.Parallel()
 	b := datastoretest.NewFake()
-	createPool(t, b, "lan", "192.0.2.0/24", datastore.Flat)
+	createPool(t, b, "lan", "192.0.2.0/24", v1alpha1.PoolFlat)
 	var nodes []*node
 	for i := range poolReporters + 1 {
 		nodes = append(nodes, start(t, b, fmt.Sprint("n", i), t.TempDir()))
@@ -721,7 +707,7 @@ func TestControllers(t *testing.T) {
 func TestStartOffline(t *testing.T) {
 	t.Parallel()
 	b, dir := datastoretest.NewFake(), t.TempDir()
-	createPool(t, b, "pods", "10.5.0.0/16", datastore.Routed)
+	createPool(t, b, "pods", "10.5.0.0/16", v1alpha1.PoolRouted)
 	n := start(t, b, "n1", dir)
 	before, err := n.add(t, "pods", "c1")
 	if err != nil {
@@ -750,18 +736,14 @@ func TestStartOffline(t *testing.T) {
 func TestRestored(t *testing.T) {
 	t.Parallel()
 	b := datastoretest.NewFake()
-	createPool(t, b, "lan", "192.0.2.0/24", datastore.Flat)
+	createPool(t, b, "lan", "192.0.2.0/24", v1alpha1.PoolFlat)
 	n := start(t, b, "n1", t.TempDir())
 	a, err := n.add(t, "lan", "c1")
 	if err != nil {
 		t.Fatal(err)
 	}
-	ctx, pool := t.Context(), slices.Collect(func(yield func(string) bool) {
-		for uid := range n.Pools() {
-			yield(uid)
-		}
-	})[0]
-	eventually(t, "registered", func() bool { s, err := n.Client.Node(ctx, "n1"); return err == nil && s.Epoch > 0 })
+	ctx, pool := t.Context(), "lan"
+	eventually(t, "registered", func() bool { s, err := n.Client.NodeState(ctx, "n1"); return err == nil && s.Spec.Epoch > 0 })
 	cidr := netip.PrefixFrom(a, 32)
 	eventually(t, "changed: the agent may write the block, too", func() bool {
 		r, err := n.Client.Block(ctx, pool, cidr)
@@ -771,14 +753,9 @@ func TestRestored(t *testing.T) {
 		}
 		return err == nil
 	})
-	eventually(t, "changed: the agent may write its record, too", func() bool {
-		record, err := n.Client.Node(ctx, "n1")
-		record.Epoch = 0
-		if err == nil {
-			_, err = n.Client.UpdateNode(ctx, record)
-		}
-		return err == nil
-	})
+	if err := n.Client.SetEpoch(ctx, "n1", 0); err != nil {
+		t.Fatal(err)
+	}
 	eventually(t, "this node's again", func() bool {
 		r, err := n.Client.Block(ctx, pool, cidr)
 		return err == nil && r.Node == "n1"
@@ -796,7 +773,7 @@ func TestRestoredRevision(t *testing.T) {
 	if err := n.checkNode(t.Context(), &registration{}); err != nil {
 		t.Errorf("as it was written: %v", err)
 	}
-	if err := n.checkNode(t.Context(), &registration{written: datastore.NodeSpec{Epoch: 1 << 40}}); !errors.Is(err, errRestored) {
+	if err := n.checkNode(t.Context(), &registration{writtenEpoch: 1 << 40}); !errors.Is(err, errRestored) {
 		t.Errorf("with an older record: %v, want errRestored", err)
 	}
 }
@@ -813,10 +790,9 @@ func TestNodeDeleted(t *testing.T) {
 		}
 		return datastoretest.None
 	})
-	eventually(t, "deleted: the agent may write the record, too", func() bool {
-		record, err := n.Client.Node(t.Context(), "n1")
-		return err == nil && n.Client.DeleteNode(t.Context(), record) == nil
-	})
+	if err := n.Client.DeleteNode(t.Context(), "n1"); err != nil {
+		t.Fatal(err)
+	}
 	eventually(t, "noticed", func() bool { return n.Err() != nil })
 	if all, err := b.Sessions(t.Context(), "node/"); len(all) != 1 || err != nil {
 		t.Errorf("sessions %v, %v", all, err)

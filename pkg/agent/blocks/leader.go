@@ -16,6 +16,7 @@ import (
 	"github.com/underlay-cni/underlay/ipam/block"
 	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/pkg/agent/event"
+	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
 )
 
 const (
@@ -66,7 +67,7 @@ func (l *Leader) pools() map[string]ipam.Pool {
 	all, pools := l.cache.Pools(), make(map[string]ipam.Pool)
 	reasons := datastore.CheckPools(all)
 	for _, p := range all {
-		if loaded, err := p.IPAM(); err == nil && reasons[p.Name] == "" {
+		if loaded, err := p.IPAM(); err == nil && reasons[p.Name].Reason == "" {
 			pools[p.UID] = loaded
 		}
 	}
@@ -159,7 +160,7 @@ func (l *Leader) selectPools() (newPool bool) {
 	var pools []datastore.Selector
 	for _, p := range l.cache.Pools() {
 		pools = append(pools, datastore.Selector{Pool: p.UID})
-		newPool = newPool || p.Status == (datastore.PoolStatus{})
+		newPool = newPool || p.Status.Usable == 0
 	}
 	l.cache.SelectBlocks("leader", pools...)
 	return newPool
@@ -168,7 +169,7 @@ func (l *Leader) selectPools() (newPool bool) {
 // setUpNetworks gives each network that needs one a VNI, and does the rest of the work on Kubernetes.
 func (l *Leader) setUpNetworks(ctx context.Context) (errs error) {
 	for _, n := range l.cache.Networks() {
-		if n.VNI == 0 && n.HasVNI() {
+		if n.VNI() == 0 && n.HasVNI() {
 			_, err := l.client.AllocateVNI(ctx, n, firstVNI, lastVNI)
 			errs = errors.Join(errs, err)
 		}
@@ -182,15 +183,14 @@ func (l *Leader) setUpNetworks(ctx context.Context) (errs error) {
 // writeStatus writes the status of each pool, when it has changed much or was not written for a while: all nodes read it.
 func (l *Leader) writeStatus(ctx context.Context, written map[string]time.Time) (errs error) {
 	pools := l.cache.Pools()
-	reasons := datastore.CheckPools(pools)
 	for _, p := range pools {
 		blocks, ok := l.cache.Blocks(datastore.Selector{Pool: p.UID})
 		if !ok {
 			continue // not listed yet
 		}
 		now := poolStatus(p, blocks)
-		now.Reason = reasons[p.Name]
-		if now == p.Status || isSimilar(now, p.Status) && time.Since(written[p.UID]) < statusInterval {
+		now.Conditions = p.Status.Conditions
+		if reflect.DeepEqual(now, p.Status) || isSimilar(now, p.Status) && time.Since(written[p.UID]) < statusInterval {
 			continue
 		}
 		p.Status = now
@@ -203,14 +203,13 @@ func (l *Leader) writeStatus(ctx context.Context, written map[string]time.Time) 
 }
 
 // isSimilar reports whether a status differs from an old one only by a few free addresses and nodes.
-func isSimilar(now, old datastore.PoolStatus) bool {
+func isSimilar(now, old v1alpha1.IPPoolStatus) bool {
 	free, nodes := max(now.Free, old.Free)-min(now.Free, old.Free), max(now.Nodes, old.Nodes)-min(now.Nodes, old.Nodes)
-	now.Free, now.Nodes = old.Free, old.Nodes
-	return now == old && free <= old.Free/16 && nodes <= old.Nodes/16
+	return now.Usable == old.Usable && free <= old.Free/16 && nodes <= old.Nodes/16
 }
 
 // poolStatus counts what the blocks of a pool are used for.
-func poolStatus(p datastore.Pool, blocks []datastore.Block) (s datastore.PoolStatus) {
+func poolStatus(p datastore.Pool, blocks []datastore.Block) (s v1alpha1.IPPoolStatus) {
 	loaded, _ := p.IPAM() // the cache has only valid pools
 	nodes := make(map[datastore.NodeID]bool)
 	for _, b := range blocks {
@@ -218,18 +217,18 @@ func poolStatus(p datastore.Pool, blocks []datastore.Block) (s datastore.PoolSta
 			nodes[b.Node] = true
 		}
 	}
-	s.Nodes = len(nodes)
+	s.Nodes = int32(len(nodes))
 	blocks = slices.DeleteFunc(slices.Clone(blocks), func(b datastore.Block) bool {
 		// What a node uses of a larger block is known to the node alone. With "required", others do not get a reserved address.
 		reserved := loaded.Sticky == ipam.StickyRequired && loaded.IsSticky(b.Owner)
 		return b.CIDR.IsSingleIP() && !b.InUse && !reserved
 	})
-	quota, sets := uint64(p.Quota), uint64(len(loaded.RangeSets))
+	quota, sets := uint64(p.Spec.Quota.Total), uint64(len(loaded.RangeSets))
 	left := quota // it counts whole blocks, in all range sets
 	for _, b := range blocks {
 		left -= min(left, datastore.Size(b.CIDR))
 	}
-	if p.Quota = int64(left); p.CheckQuota() != nil {
+	if p.Spec.Quota.Total = int64(left); p.CheckQuota() != nil {
 		left = 0 // less than a block of each range set
 	}
 	for i, set := range loaded.RangeSets {
@@ -241,8 +240,8 @@ func poolStatus(p datastore.Pool, blocks []datastore.Block) (s datastore.PoolSta
 		if quota > 0 {
 			usable, free = min(usable, quota/sets), min(free, left/sets)
 		}
-		if i == 0 || free < s.Free {
-			s.Usable, s.Free = usable, free
+		if i == 0 || int64(free) < s.Free {
+			s.Usable, s.Free = int64(usable), int64(free)
 		}
 	}
 	return s

@@ -37,7 +37,7 @@ func (t *Task) setPools(ctx context.Context, now *state.Snapshot) error {
 	reasons, pools := datastore.CheckPools(all), make(map[string]block.Pool)
 	for _, p := range all {
 		loaded, err := p.IPAM()
-		if reasons[p.Name] != "" || err != nil {
+		if reasons[p.Name].Reason != "" || err != nil {
 			continue
 		}
 		use = append(use, loaded)
@@ -45,7 +45,8 @@ func (t *Task) setPools(ctx context.Context, now *state.Snapshot) error {
 			t.noClaimsBefore[p.UID] = time.Now().Add(replacedDelay)
 		}
 		t.known[p.Name] = p.UID
-		pools[p.UID] = block.Pool{Pool: loaded, Quota: p.Quota, ClusterFree: p.Status.Free, Nodes: p.Status.Nodes, NoClaimsBefore: t.noClaimsBefore[p.UID]}
+		pools[p.UID] = block.Pool{Pool: loaded, Quota: p.Spec.Quota.Total, ClusterFree: uint64(p.Status.Free), Nodes: int(p.Status.Nodes),
+			NoClaimsBefore: t.noClaimsBefore[p.UID]}
 	}
 	use, err := t.keepInvalid(ctx, now.Cluster.Invalid, use, pools)
 	if err != nil {
@@ -85,8 +86,10 @@ func (t *Task) keepInvalid(ctx context.Context, invalid []*datastore.InvalidObje
 
 // registration is what the datastore has of this node.
 type registration struct {
-	written datastore.NodeSpec
-	// epoch that the record gets at recoveredAt, when the recovery is over.
+	// written is the endpoint, nil before it was first written, and writtenEpoch the epoch in the state.
+	written      *datastore.NodeSpec
+	writtenEpoch int64
+	// epoch that the state gets at recoveredAt, when the recovery is over.
 	epoch       int64
 	recoveredAt time.Time
 }
@@ -98,7 +101,11 @@ func (t *Task) register(ctx context.Context) (*registration, error) {
 		return nil, err
 	}
 	n, err := t.Client.Node(ctx, t.Node)
-	if invalid := (*datastore.InvalidObject)(nil); err != nil && !errors.Is(err, datastore.ErrNotFound) && !errors.As(err, &invalid) {
+	if !isMissing(err) && err != nil {
+		return nil, err
+	}
+	own, err := t.Client.NodeState(ctx, t.Node)
+	if !isMissing(err) && err != nil {
 		return nil, err
 	}
 	t.mu.Lock()
@@ -109,10 +116,10 @@ func (t *Task) register(ctx context.Context) (*registration, error) {
 		t.node.Segments = n.Segments
 	}
 	t.mu.Unlock()
-	known := t.file.epoch()
-	r := &registration{epoch: max(n.Epoch, known) + 1, recoveredAt: time.Now()}
-	if n.Epoch < known || !t.wasMember.Load() && n.Epoch > 0 {
-		t.Log.Warn("the datastore was restored from a backup, or node.json is missing: this node takes back the blocks that it uses", "record", n.Epoch, "known", known)
+	stored, known := own.Spec.Epoch, t.file.epoch()
+	r := &registration{writtenEpoch: stored, epoch: max(stored, known) + 1, recoveredAt: time.Now()}
+	if stored < known || !t.wasMember.Load() && stored > 0 {
+		t.Log.Warn("the datastore was restored from a backup, or node.json is missing: this node takes back the blocks that it uses", "record", stored, "known", known)
 		// Until the recovery is over the record stays behind the file: an agent that starts meanwhile recovers again.
 		t.file.update(func(s *State) { s.Epoch = r.epoch })
 		t.wasMember.Store(true)
@@ -139,55 +146,54 @@ func (t *Task) waitPools(ctx context.Context) error {
 	return nil
 }
 
-// writeNode brings the record of this node up to date.
+// isMissing reports whether an error says that an object does not exist, or is invalid.
+func isMissing(err error) bool {
+	var invalid *datastore.InvalidObject
+	return errors.Is(err, datastore.ErrNotFound) || errors.As(err, &invalid)
+}
+
+// writeNode brings the endpoint and the epoch of this node up to date.
 func (t *Task) writeNode(ctx context.Context, r *registration) error {
 	t.mu.Lock()
 	want := t.node
 	t.mu.Unlock()
-	recovered := !time.Now().Before(r.recoveredAt)
-	if want.Epoch = r.written.Epoch; recovered {
-		want.Epoch = r.epoch
-	}
-	if reflect.DeepEqual(want, r.written) {
-		return nil
-	}
-	n, err := t.Client.Node(ctx, t.Node)
-	invalid := (*datastore.InvalidObject)(nil)
-	switch {
-	case errors.Is(err, datastore.ErrNotFound):
-		n, err = t.Client.CreateNode(ctx, t.Node, want)
-	case err == nil || errors.As(err, &invalid):
-		if !recovered {
-			want.Epoch = n.Epoch
+	if !reflect.DeepEqual(&want, r.written) {
+		if err := t.Client.SetNode(ctx, t.Node, want); err != nil {
+			return err
 		}
-		n.NodeSpec = want
-		n, err = t.Client.UpdateNode(ctx, n)
 	}
-	if errors.Is(err, datastore.ErrConflict) || errors.Is(err, datastore.ErrExists) {
-		return t.writeNode(ctx, r) // it has changed since it was read
+	epoch := r.epoch
+	if time.Now().Before(r.recoveredAt) {
+		epoch = r.writtenEpoch
 	}
-	if err != nil {
-		return err
+	if r.written == nil || epoch != r.writtenEpoch {
+		if err := t.Client.SetEpoch(ctx, t.Node, epoch); err != nil {
+			return err
+		}
+		if r.writtenEpoch = epoch; epoch == r.epoch {
+			t.wasMember.Store(true)
+			t.file.update(func(s *State) { s.Epoch = epoch })
+		}
 	}
-	r.written = want
-	if !recovered {
-		return nil
-	}
-	t.wasMember.Store(true)
-	t.file.update(func(s *State) { s.Epoch = want.Epoch })
+	r.written = &want
 	return nil
 }
 
 // errRestored has the node register again, which takes back its blocks.
 var errRestored = errors.New("the record of this node was deleted or rolled back: the datastore was restored from a backup, or the node was removed")
 
-// checkNode returns errRestored if another process has deleted this node's record, or written an older one.
+// checkNode returns errRestored if another process has deleted an object of this node, or written an older epoch. It reads
+// an object that the cache lacks, since the cache may be behind.
 func (t *Task) checkNode(ctx context.Context, r *registration) error {
-	all := t.cluster().Nodes
-	i := slices.IndexFunc(all, func(n datastore.Node) bool { return n.Name == string(t.Node) })
-	if i < 0 || all[i].Epoch < r.written.Epoch { // or the cache is behind
-		n, err := t.Client.Node(ctx, t.Node)
-		if errors.Is(err, datastore.ErrNotFound) || err == nil && n.Epoch < r.written.Epoch {
+	c := t.cluster()
+	if !slices.ContainsFunc(c.Nodes, func(n datastore.Node) bool { return n.Name == string(t.Node) }) {
+		if _, err := t.Client.Node(ctx, t.Node); errors.Is(err, datastore.ErrNotFound) {
+			return errRestored
+		}
+	}
+	if len(c.OwnState) == 0 || c.OwnState[0].Spec.Epoch < r.writtenEpoch {
+		s, err := t.Client.NodeState(ctx, t.Node)
+		if errors.Is(err, datastore.ErrNotFound) || err == nil && s.Spec.Epoch < r.writtenEpoch {
 			return errRestored
 		}
 	}

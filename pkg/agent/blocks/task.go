@@ -92,12 +92,12 @@ type Task struct {
 	session datastore.Session
 
 	mu        sync.Mutex
-	err       error                 // why this node is not connected; nil while it is
-	errSince  time.Time             // when err was last nil, or the start
-	pools     map[string]block.Pool // in use, by UID
-	reasons   map[string]string     // why others are not, by name
-	node      datastore.NodeSpec    // what peers need to know of this node
-	conflicts map[string]time.Time  // when the conflict about a block was last found
+	err       error                        // why this node is not connected; nil while it is
+	errSince  time.Time                    // when err was last nil, or the start
+	pools     map[string]block.Pool        // in use, by UID
+	reasons   map[string]datastore.Problem // why others are not, by name
+	node      datastore.NodeSpec           // what peers need to know of this node
+	conflicts map[string]time.Time         // when the conflict about a block was last found
 	claimErrs event.ErrorLog
 }
 
@@ -140,7 +140,7 @@ func New(c Config) (*Task, error) {
 // Schedule implements state.Task.
 func (t *Task) Schedule() state.Schedule {
 	return state.Schedule{Name: "blocks", Failure: "cannot write the cluster pools to the ledger", MinInterval: 5 * time.Millisecond,
-		On: state.Pools | state.Nodes | state.OwnBlocks | state.LedgerBlocks | state.RoutingResult | state.SegmentsResult}
+		On: state.Pools | state.Nodes | state.OwnBlocks | state.OwnState | state.LedgerBlocks | state.RoutingResult | state.SegmentsResult}
 }
 
 // Sync implements state.Task. It gives the ledger the pools. The goroutine of the session does the rest, since that ends
@@ -346,7 +346,7 @@ func (t *Task) claim(ctx context.Context, q client.Claim) error {
 		return &block.RetryError{Err: err}
 	}
 	t.mu.Lock()
-	pools, reason := t.pools, t.reasons[q.Pool]
+	pools, reason := t.pools, t.reasons[q.Pool].Message
 	t.mu.Unlock()
 	for uid, p := range pools {
 		if p.Name == q.Pool {
@@ -397,7 +397,7 @@ func (t *Task) checkRequested(p block.Pool, requested []netip.Addr) error {
 func (t *Task) notify(e block.EventType, b datastore.BlockSpec) {
 	if e == block.Conflict {
 		t.mu.Lock()
-		name := datastore.BlockName(b.Pool, b.CIDR)
+		name := datastore.BlockName(b.PoolName, b.CIDR)
 		last := t.conflicts[name]
 		t.conflicts[name] = time.Now()
 		t.mu.Unlock()

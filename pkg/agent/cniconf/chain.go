@@ -12,7 +12,6 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/underlay-cni/underlay/pkg/agent/kube"
 	"github.com/underlay-cni/underlay/pkg/fileutil"
 )
 
@@ -110,7 +109,7 @@ func hasMultus(dir string) bool { return multusFile(dir) != "" }
 
 // networksConf returns the configuration of the plugin underlay-networks.
 func networksConf(disabled bool) json.RawMessage {
-	o := kube.Object{"type": PluginType, "capabilities": kube.Object{"io.kubernetes.cri.pod-annotations": true}}
+	o := map[string]any{"type": PluginType, "capabilities": map[string]any{"io.kubernetes.cri.pod-annotations": true}}
 	if disabled {
 		o["disabled"] = true
 	}

@@ -17,7 +17,6 @@ import (
 	metadatafake "k8s.io/client-go/metadata/fake"
 	clienttesting "k8s.io/client-go/testing"
 
-	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/pkg/agent/kube/kubetest"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
 )
@@ -139,20 +138,6 @@ func TestCheckConf(t *testing.T) {
 	task = &Task{Dir: t.TempDir(), PrimaryNetwork: "pods"}
 	if err := task.checkConf(); err != nil {
 		t.Errorf("with primaryNetwork, which may be created later: %v", err)
-	}
-}
-
-// TestPrimaryConf: the limits of pods reach the plugin that creates their links, hostPort works, and CRI-O sends no GC.
-func TestPrimaryConf(t *testing.T) {
-	t.Parallel()
-	for _, kind := range []string{datastore.HostGW, datastore.MACVLAN} {
-		conf, err := primaryConf(datastore.Network{NetworkSpec: datastore.NetworkSpec{Type: kind, Guard: true, AllowedAddresses: []string{"192.0.2.250/32"}}})
-		if text := fmt.Sprintf("%s", conf.plugins); err != nil || !strings.Contains(text, `"bandwidth": true`) || !strings.Contains(text, `"portMappings": true`) || !strings.Contains(text, "192.0.2.250/32") {
-			t.Errorf("%s: %s, %v; want the capabilities bandwidth and portMappings, and the allowed address", kind, text, err)
-		}
-		if string(conf.list["disableGC"]) != "true" {
-			t.Errorf("%s: disableGC is %s", kind, conf.list["disableGC"])
-		}
 	}
 }
 

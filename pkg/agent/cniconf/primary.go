@@ -6,8 +6,8 @@ import (
 	"slices"
 
 	"github.com/underlay-cni/underlay/ipam/datastore"
-	"github.com/underlay-cni/underlay/pkg/agent/kube"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
+	"github.com/underlay-cni/underlay/pkg/netconf"
 )
 
 // writeConf writes the configuration of the pods' primary network with the plugin underlay-networks. If that is a network of underlay, it
@@ -26,10 +26,10 @@ func (t *Task) writeConf(c state.Cluster) error {
 	if i < 0 {
 		return fmt.Errorf("primaryNetwork: there is no network %q yet; see: kubectl get unet", t.PrimaryNetwork)
 	}
-	if n := networks[i]; !n.IsRouted() && len(n.Services) == 0 {
-		return fmt.Errorf("primaryNetwork: network %q of type %s cannot be the primary network of pods: it needs services, and type macvlan or ipvlan", n.Name, n.Type)
+	if n := networks[i]; !n.IsRouted() && len(n.Services()) == 0 {
+		return fmt.Errorf("primaryNetwork: network %q of type %s cannot be the primary network of pods: it needs services, and type Macvlan or IPVlan", n.Name, n.Spec.Type)
 	}
-	first, err := primaryConf(networks[i])
+	first, err := parseConflist(netconf.Primary(networks[i]))
 	if err != nil {
 		return err
 	}
@@ -47,25 +47,4 @@ func (t *Task) checkConf() error {
 	}
 	_, err := otherNetwork(t.Dir)
 	return err
-}
-
-// primaryConf returns the configuration of a network as the primary network of pods. hostPort needs the plugin portmap of
-// containernetworking/plugins, which the agent's pod installs with those of underlay.
-func primaryConf(n datastore.Network) (conflist, error) {
-	first := kube.Object{"type": "underlay-hostgw", "ipMasq": true, "capabilities": kube.Object{"bandwidth": true}}
-	kube.SetGuard(first, n)
-	if !n.IsRouted() {
-		first = kube.LinkConf(n)
-	}
-	first["ipam"] = kube.Object{"type": "underlay", "pool": n.Pool, "poolAnnotation": true}
-	plugins := []kube.Object{first}
-	if n.Type == datastore.VXLAN {
-		plugins = append(plugins, kube.Object{"type": "underlay-vxlan", "mode": "routed"})
-	}
-	plugins = append(plugins, kube.Object{"type": "underlay-portmap", "capabilities": kube.Object{"portMappings": true}})
-	text, err := kube.MarshalConf(n.Name, plugins)
-	if err != nil {
-		return conflist{}, err
-	}
-	return parseConflist(text)
 }

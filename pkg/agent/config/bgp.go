@@ -111,8 +111,8 @@ func (c Config) bgpFile() string { return filepath.Join(c.DataDir, "bgp.json") }
 
 // bgpDocument is the key "bgp" and, but for its nodeSelector, the specification of a BGPConfiguration.
 type bgpDocument struct {
-	AS              uint32            `json:"as"`
-	Routers         []json.RawMessage `json:"routers"`
+	AS              uint32            `json:"localASN"`
+	Routers         []json.RawMessage `json:"peers"`
 	Communities     []string          `json:"communities"`
 	HoldTime        string            `json:"holdTime"`
 	GracefulRestart string            `json:"gracefulRestart"`
@@ -120,12 +120,12 @@ type bgpDocument struct {
 	Announce        []string          `json:"announce"`
 }
 
-// routerDocument is an element of its key "routers".
+// routerDocument is an element of its key "peers".
 type routerDocument struct {
 	Address      string `json:"address"`
 	Interface    string `json:"interface"`
 	Gateway      bool   `json:"gateway"`
-	AS           uint32 `json:"as"`
+	AS           uint32 `json:"peerASN"`
 	PasswordFile string `json:"passwordFile"`
 	TTLSecurity  bool   `json:"ttlSecurity"`
 }
@@ -139,11 +139,11 @@ func loadBGP(text json.RawMessage, dir string) (*BGP, error) {
 		return nil, err
 	}
 	if d.AS == 0 {
-		return nil, ipam.FieldErrorf("bgp.as", "is missing; set the AS number of the nodes, such as 65101")
+		return nil, ipam.FieldErrorf("bgp.localASN", "is missing; set the AS number of the nodes, such as 65101")
 	}
 	b := &BGP{AS: d.AS}
 	for i, text := range d.Routers {
-		r, err := loadBGPRouter(fmt.Sprintf("bgp.routers[%d]", i), text, dir)
+		r, err := loadBGPRouter(fmt.Sprintf("bgp.peers[%d]", i), text, dir)
 		if err != nil {
 			return nil, err
 		}
@@ -183,7 +183,7 @@ func loadBGP(text json.RawMessage, dir string) (*BGP, error) {
 	}
 	for i, r := range b.Routers {
 		if b.BFD > 0 && r.TTLSecurity {
-			return nil, ipam.FieldErrorf(fmt.Sprintf("bgp.routers[%d].ttlSecurity", i), `cannot be used with "bfd", for which FRR then uses another protocol; remove one of them`)
+			return nil, ipam.FieldErrorf(fmt.Sprintf("bgp.peers[%d].ttlSecurity", i), `cannot be used with "bfd", for which FRR then uses another protocol; remove one of them`)
 		}
 	}
 	var err error

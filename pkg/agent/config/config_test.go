@@ -63,10 +63,10 @@ func TestLoad(t *testing.T) {
 			c.Datastore = &Datastore{Embedded: &etcd.ServerConfig{DataDir: "/e", Listen: "0.0.0.0:2379", Advertise: "n1:2379",
 				CertFile: "/conf/c", KeyFile: "/conf/k", ClientCAFile: "/conf/ca"}}
 		})},
-		{`{"node":"n1","bgp":{"as":65101,"bfd":"300ms"}}`, with(func(c *Config) {
+		{`{"node":"n1","bgp":{"localASN":65101,"bfd":"300ms"}}`, with(func(c *Config) {
 			c.BGP = &BGP{AS: 65101, Routers: []BGPRouter{{}}, HoldTime: 9 * time.Second, GracefulRestart: 2 * time.Minute, BFD: 300 * time.Millisecond, Announce: []netip.Prefix{}}
 		})},
-		{`{"node":"n1","bgp":{"as":4200000000,"routers":[{"address":"::ffff:192.0.2.1","as":65001,"passwordFile":"p","ttlSecurity":true},{"gateway":true,"passwordFile":"/p"},{"interface":"eth2"}],
+		{`{"node":"n1","bgp":{"localASN":4200000000,"peers":[{"address":"::ffff:192.0.2.1","peerASN":65001,"passwordFile":"p","ttlSecurity":true},{"gateway":true,"passwordFile":"/p"},{"interface":"eth2"}],
 			"communities":["65001:100"],"holdTime":"1m30s","gracefulRestart":"0s","announce":["203.0.113.1/28"]}}`, with(func(c *Config) {
 			c.BGP = &BGP{AS: 4200000000, Routers: []BGPRouter{{Address: netip.MustParseAddr("192.0.2.1"), AS: 65001, PasswordFile: "/conf/p", TTLSecurity: true}, {PasswordFile: "/p"}, {Interface: "eth2"}},
 				Communities: []uint32{65001<<16 | 100}, HoldTime: 90 * time.Second, Announce: []netip.Prefix{netip.MustParsePrefix("203.0.113.0/28")}}
@@ -119,19 +119,19 @@ func TestLoadErrors(t *testing.T) {
 		{`{"interfaces":{"lan":{"match":"eth["}}}`, `interfaces.lan.match: "eth[" is not a regular expression`},
 		{`{"interfaces":{"lan":{"reaches":"192.0.2"}}}`, `interfaces.lan.reaches: "192.0.2" is not an IP address`},
 		{`{"interfaces":{"lan":{"reaches":"fe80::1%eth0"}}}`, `interfaces.lan.reaches: "fe80::1%eth0" is not an IP address`},
-		{`{"bgp":{}}`, "bgp.as: is missing"},
+		{`{"bgp":{}}`, "bgp.localASN: is missing"},
 		{`{"bgp":{"asn":65101}}`, `bgp.asn: unknown key (value 65101)`},
-		{`{"bgp":{"as":-1}}`, "bgp.as: "},
-		{`{"bgp":{"as":65101,"routers":[{"gateway":true},{}]}}`, "bgp.routers[1]: needs exactly one of"},
-		{`{"bgp":{"as":65101,"routers":[{"gateway":true,"interface":"eth1"}]}}`, "bgp.routers[0]: needs exactly one of"},
-		{`{"bgp":{"as":65101,"routers":[{"address":"fe80::1"}]}}`, `bgp.routers[0].address: "fe80::1" is not the IP address of a router; one with a link-local address is set by "interface"`},
-		{`{"bgp":{"as":65101,"routers":[{"peer":"192.0.2.1"}]}}`, "bgp.routers[0].peer: unknown key"},
-		{`{"bgp":{"as":65101,"communities":["65001:100","65536:1"]}}`, `bgp.communities[1]: "65536:1" is not a community`},
-		{`{"bgp":{"as":65101,"holdTime":"1s"}}`, `bgp.holdTime: "1s" is not a duration from 3s`},
-		{`{"bgp":{"as":65101,"gracefulRestart":"2h"}}`, `bgp.gracefulRestart: "2h" is not a duration from 0s to 1h8m15s`},
-		{`{"bgp":{"as":65101,"bfd":"10ms"}}`, `bgp.bfd: "10ms" is not a duration from 100ms to 1m0s in whole units of 1ms`},
-		{`{"bgp":{"as":65101,"bfd":"300ms","routers":[{"gateway":true,"ttlSecurity":true}]}}`, `bgp.routers[0].ttlSecurity: cannot be used with "bfd"`},
-		{`{"bgp":{"as":65101,"announce":["203.0.113.1"]}}`, `bgp.announce[0]: "203.0.113.1" is not a prefix`},
+		{`{"bgp":{"localASN":-1}}`, "bgp.localASN: "},
+		{`{"bgp":{"localASN":65101,"peers":[{"gateway":true},{}]}}`, "bgp.peers[1]: needs exactly one of"},
+		{`{"bgp":{"localASN":65101,"peers":[{"gateway":true,"interface":"eth1"}]}}`, "bgp.peers[0]: needs exactly one of"},
+		{`{"bgp":{"localASN":65101,"peers":[{"address":"fe80::1"}]}}`, `bgp.peers[0].address: "fe80::1" is not the IP address of a router; one with a link-local address is set by "interface"`},
+		{`{"bgp":{"localASN":65101,"peers":[{"peer":"192.0.2.1"}]}}`, "bgp.peers[0].peer: unknown key"},
+		{`{"bgp":{"localASN":65101,"communities":["65001:100","65536:1"]}}`, `bgp.communities[1]: "65536:1" is not a community`},
+		{`{"bgp":{"localASN":65101,"holdTime":"1s"}}`, `bgp.holdTime: "1s" is not a duration from 3s`},
+		{`{"bgp":{"localASN":65101,"gracefulRestart":"2h"}}`, `bgp.gracefulRestart: "2h" is not a duration from 0s to 1h8m15s`},
+		{`{"bgp":{"localASN":65101,"bfd":"10ms"}}`, `bgp.bfd: "10ms" is not a duration from 100ms to 1m0s in whole units of 1ms`},
+		{`{"bgp":{"localASN":65101,"bfd":"300ms","peers":[{"gateway":true,"ttlSecurity":true}]}}`, `bgp.peers[0].ttlSecurity: cannot be used with "bfd"`},
+		{`{"bgp":{"localASN":65101,"announce":["203.0.113.1"]}}`, `bgp.announce[0]: "203.0.113.1" is not a prefix`},
 		{`{"datastore":{}}`, "datastore: has to be one of"},
 		{`{"datastore":{"etcd":{},"embedded":{}}}`, "datastore: has to be one of"},
 		{`{"datastore":{"consul":{}}}`, "datastore.consul: unknown key"},
@@ -220,7 +220,7 @@ func TestBGPSchema(t *testing.T) {
 	for _, c := range []struct {
 		document any
 		got      []string
-	}{{bgpDocument{}, slices.Sorted(maps.Keys(spec))}, {routerDocument{}, slices.Sorted(maps.Keys(spec["routers"].Items.Properties))}} {
+	}{{bgpDocument{}, slices.Sorted(maps.Keys(spec))}, {routerDocument{}, slices.Sorted(maps.Keys(spec["peers"].Items.Properties))}} {
 		var want []string
 		for f := range reflect.TypeOf(c.document).Fields() {
 			want = append(want, f.Tag.Get("json"))
@@ -242,11 +242,11 @@ func TestSetBGP(t *testing.T) {
 		}
 	}
 	check(0)
-	if err := c.SetBGP([]byte(`{"as": 65101}`)); err != nil {
+	if err := c.SetBGP([]byte(`{"localASN": 65101}`)); err != nil {
 		t.Fatal(err)
 	}
 	check(65101)
-	if err := c.SetBGP([]byte(`{"as": 65102, "bfd": "never"}`)); err == nil || !strings.Contains(err.Error(), "bgp.bfd: ") {
+	if err := c.SetBGP([]byte(`{"localASN": 65102, "bfd": "never"}`)); err == nil || !strings.Contains(err.Error(), "bgp.bfd: ") {
 		t.Errorf("invalid settings: %v", err)
 	}
 	check(65101)
@@ -273,7 +273,7 @@ func TestCheckFiles(t *testing.T) {
 		`{"api":{"listen":"192.0.2.1:9141","tls":{"caFile":"ca.pem","certFile":"n1.pem","keyFile":"n1.key"}}}`:                           "",
 		`{"api":{"listen":"192.0.2.1:9141","tls":{"caFile":"ca.pem","certFile":"n1.pem","keyFile":"n2.key"}}}`:                           "api.tls.certFile: ",
 		`{"api":{"listen":"192.0.2.1:9141","tls":{"caFile":"ca.key","certFile":"n1.pem","keyFile":"n1.key"}}}`:                           "ca.key has no certificate",
-		`{"bgp":{"as":65101,"routers":[{"gateway":true},{"interface":"eth1","passwordFile":"n1.pem"}]}}`:                                 "bgp.routers[1].passwordFile: ",
+		`{"bgp":{"localASN":65101,"peers":[{"gateway":true},{"interface":"eth1","passwordFile":"n1.pem"}]}}`:                             "bgp.peers[1].passwordFile: ",
 		`{"node":"n1","datastore":{"etcd":{` + endpoints + `,"caFile":"ca.pem"}}}`:                                                       "",
 		`{"node":"n1","datastore":{"etcd":{` + endpoints + `,"caFile":"nosuch.pem"}}}`:                                                   "datastore.etcd.caFile: open ",
 		`{"node":"n1","datastore":{"embedded":{"dataDir":"/e","listen":"n1:1","tls":{"caFile":"ca.pem","certFile":"x","keyFile":"x"}}}}`: "datastore.embedded.tls.certFile: open ",

@@ -96,7 +96,7 @@ func (c Config) CheckFiles() error {
 	if c.BGP != nil {
 		for i, r := range c.BGP.Routers {
 			if _, err := r.Password(); err != nil {
-				return ipam.FieldErrorf(fmt.Sprintf("bgp.routers[%d].passwordFile", i), "%v", err)
+				return ipam.FieldErrorf(fmt.Sprintf("bgp.peers[%d].passwordFile", i), "%v", err)
 			}
 		}
 	}

@@ -33,7 +33,7 @@ func newSources(now *state.Snapshot, h *rtnl.Handle) *sources {
 		}
 	}
 	for _, n := range now.Cluster.Networks {
-		if services, err := ipam.ParsePrefixes("", n.Services); err == nil {
+		if services, err := ipam.ParsePrefixes("", n.Services()); err == nil {
 			s.services[n.Name] = services
 		}
 	}

@@ -155,13 +155,8 @@ func ruleset(now *state.Snapshot, masquerade map[string]bool) (r nftables.Rulese
 		a = now.Segments.Allowed
 	}
 	r.VNIs, r.Ports, r.VTEPs = slices.Clone(a.VNIs), slices.Clone(a.Ports), slices.Clone(a.VTEPs)
-	if len(topology.Invalid) > 0 {
-		return r // the addresses of a node may be unknown: VXLAN packets of networks are accepted from all
-	}
-	for _, n := range topology.Networks {
-		if n.Type == datastore.VXLAN && n.Reason == "" {
-			r.VNIs, r.Ports = append(r.VNIs, n.VNI), append(r.Ports, uint16(n.Port))
-		}
+	for _, n := range topology.Tunnels {
+		r.VNIs, r.Ports = append(r.VNIs, n.VNI()), append(r.Ports, uint16(n.Port()))
 	}
 	if len(r.VNIs) > len(a.VNIs) {
 		for _, id := range slices.Sorted(maps.Keys(topology.Nodes)) {

@@ -16,10 +16,10 @@ import (
 func addServices(r *nftables.Ruleset, networks []state.Network, h rtnl.HostState) {
 	vlans := []int{0}
 	for _, n := range networks {
-		services, _ := ipam.ParsePrefixes("", n.Services) // the datastore has validated them
+		services, _ := ipam.ParsePrefixes("", n.Services()) // the datastore has validated them
 		r.Services, r.ServiceClients = append(r.Services, services...), append(r.ServiceClients, n.Prefixes...)
-		if !slices.Contains(vlans, n.VLAN) {
-			vlans = append(vlans, n.VLAN)
+		if !slices.Contains(vlans, int(n.OnParent().VLAN)) {
+			vlans = append(vlans, int(n.OnParent().VLAN))
 		}
 	}
 	if len(networks) == 0 {

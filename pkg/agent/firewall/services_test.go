@@ -7,7 +7,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
-	"github.com/underlay-cni/underlay/ipam/datastore"
+	"github.com/underlay-cni/underlay/ipam/datastore/datastoretest"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/link"
 	"github.com/underlay-cni/underlay/pkg/nftables"
@@ -29,7 +29,7 @@ func TestAddServices(t *testing.T) {
 		device("eth0", "198.51.100.1/24"), device("eth1", "203.0.113.1/24", "192.0.2.1/24", "2001:db8::1/64"), device(link.VLANName("eth1", 7), "192.0.2.129/25"),
 	}}
 	network := func(vlan int) state.Network {
-		return state.Network{Network: datastore.Network{NetworkSpec: datastore.NetworkSpec{VLAN: vlan, Services: []string{"10.96.0.0/16"}}},
+		return state.Network{Network: datastoretest.Network("lan", fmt.Sprintf("type: Macvlan, macvlan: {vlan: %d, services: [10.96.0.0/16]}", vlan)),
 			Prefixes: []netip.Prefix{netip.MustParsePrefix("192.0.2.0/24")}}
 	}
 	var r nftables.Ruleset

@@ -40,7 +40,7 @@ func (t Task) Schedule() state.Schedule {
 // Sync implements state.Task.
 func (t Task) Sync(ctx context.Context, now *state.Snapshot) (_ state.Status, errs error) {
 	topology := now.Cluster.Topology
-	if !topology.IsComplete() || len(topology.Invalid) > 0 {
+	if !topology.IsComplete() || topology.Partial {
 		return state.Status{}, nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, bridgeTimeout)

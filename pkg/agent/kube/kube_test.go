@@ -1,8 +1,6 @@
 package kube
 
 import (
-	"bytes"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -18,33 +16,7 @@ import (
 	"k8s.io/client-go/rest"
 
 	"github.com/underlay-cni/underlay/ipam/block"
-	"github.com/underlay-cni/underlay/ipam/datastore"
 )
-
-// TestNetConf: pods get the routes of the pool, and those of router advertisements if the network says so.
-func TestNetConf(t *testing.T) {
-	t.Parallel()
-	config, err := NetConf(datastore.Network{Meta: datastore.Meta{Name: "lan"}, NetworkSpec: datastore.NetworkSpec{Type: datastore.MACVLAN, Interface: "eth1", Pool: "lan", AcceptRA: true}})
-	if err != nil {
-		t.Fatal(err)
-	}
-	var list struct {
-		Plugins []struct {
-			AcceptRA bool
-			IPAM     json.RawMessage
-		}
-	}
-	if err := json.Unmarshal([]byte(config), &list); err != nil {
-		t.Fatal(err)
-	}
-	if !list.Plugins[0].AcceptRA {
-		t.Errorf("acceptRA is missing: %s", config)
-	}
-	var got bytes.Buffer
-	if err := json.Compact(&got, list.Plugins[0].IPAM); err != nil || got.String() != `{"pool":"lan","poolAnnotation":true,"type":"underlay"}` {
-		t.Errorf("ipam: %s, %v", &got, err)
-	}
-}
 
 // TestIsOf: a runtime has the UID of a static pod from the manifest, not from the API server. If it passes none, the record of an earlier pod is
 // older than the pod.
@@ -55,18 +27,6 @@ func TestIsOf(t *testing.T) {
 	for uid, want := range map[string][2]bool{"": {false, true}, "api": {true, true}, "manifest": {true, true}, "other": {false, false}} {
 		if got := [2]bool{IsOf(pod, uid, created.Add(-time.Second)), IsOf(pod, uid, created)}; got != want {
 			t.Errorf("%q: %t", uid, got)
-		}
-	}
-}
-
-// TestGuardConf: the exceptions to guard reach the plugin.
-func TestGuardConf(t *testing.T) {
-	t.Parallel()
-	for _, kind := range []string{datastore.MACVLAN, datastore.Segment} {
-		link := LinkConf(datastore.Network{NetworkSpec: datastore.NetworkSpec{Type: kind, Guard: true,
-			AllowedMACs: []string{"52:54:00:00:00:00/24"}, AllowedEtherTypes: []string{"0x88cc"}}})
-		if got, want := fmt.Sprint(link["allowedMACs"], link["allowedEtherTypes"]), "[52:54:00:00:00:00/24] [0x88cc]"; got != want {
-			t.Errorf("%s: allowedMACs and allowedEtherTypes are %s, want %s", kind, got, want)
 		}
 	}
 }

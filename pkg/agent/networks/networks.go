@@ -52,10 +52,11 @@ func statesOf(now *state.Snapshot) map[string]ipam.NetworkState {
 			}
 		}
 	}
-	reasons := datastore.CheckNetworks(now.Cluster.Networks, now.Cluster.Pools)
+	problems := datastore.CheckNetworks(now.Cluster.Networks, now.Cluster.Pools)
 	for _, n := range now.Cluster.Networks {
 		if !n.IsRouted() {
-			out[n.Name] = ipam.NetworkState{Tenant: n.Tenant, VNI: n.VNI, Port: n.Port, Ready: reasons[n.Name] == "", Reason: reasons[n.Name]}
+			reason := problems[n.Name].Message
+			out[n.Name] = ipam.NetworkState{Tenant: n.Tenant(), VNI: n.VNI(), Port: n.Port(), Ready: reason == "", Reason: reason}
 		}
 	}
 	return out

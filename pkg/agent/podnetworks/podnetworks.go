@@ -17,6 +17,7 @@ import (
 	"github.com/underlay-cni/underlay/ipam/client"
 	"github.com/underlay-cni/underlay/pkg/agent/kube"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
+	"github.com/underlay-cni/underlay/pkg/netconf"
 )
 
 // retryInterval is the pause before a missing NetworkAttachmentDefinition is read again.
@@ -125,8 +126,8 @@ func (r *Resolver) config(ctx context.Context, s nad.NetworkSelectionElement, po
 	}
 	// During an upgrade, the definition may be from a newer controller, with keys that the plugins of this node refuse.
 	for _, n := range r.State.Snapshot().Cluster.Networks {
-		if n.Name == network && (n.VNI != 0 || !n.HasVNI()) {
-			return kube.NetConf(n)
+		if n.Name == network && (n.VNI() != 0 || !n.HasVNI()) {
+			return string(netconf.Secondary(n)), nil
 		}
 	}
 	return definition.Spec.Config, nil

@@ -80,10 +80,7 @@ func TestConfig(t *testing.T) {
 		}
 	}
 	store := datastoretest.NewFake()
-	lan := datastore.Network{Meta: datastore.Meta{Name: "lan"}, NetworkSpec: datastore.NetworkSpec{Type: datastore.Segment, VNI: 7}}
-	if _, err := (datastore.Client{Backend: store}).CreateNetwork(t.Context(), lan); err != nil {
-		t.Fatal(err)
-	}
+	datastoretest.PutNetwork(t, datastore.Client{Backend: store}, "lan", "type: Segment, segment: {vni: 7}")
 	task := &Resolver{Client: kubetest.New(t), State: statetest.Synced(t, store)}
 	task.Dynamic = client
 	for _, c := range []struct{ namespace, name, pod, want, err string }{

@@ -14,6 +14,7 @@ import (
 	"github.com/underlay-cni/underlay/ipam/client"
 	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/pkg/agent/kube"
+	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
 )
 
 // poolAnnotation of a pod, or of its namespace, names the IPPool from which the pod gets its address, instead of that of the Network.
@@ -51,8 +52,12 @@ func (r *Resolver) choosePool(ctx context.Context, pod metav1.Object, own string
 	network, err := checkChoice(chosen, own, pools, networks)
 	if err == nil {
 		i := slices.IndexFunc(pools, func(p datastore.Pool) bool { return p.Name == chosen })
-		if p := pools[i]; p.Namespaces != nil && !slices.Contains(p.Namespaces, namespace) {
-			return c, fmt.Errorf("annotation %s of %s: pool %q is not allowed in the namespace; add it to spec.namespaces of the IPPool", poolAnnotation, by, chosen)
+		o, err := r.namespace(ctx, namespace)
+		if err != nil {
+			return c, err
+		}
+		if !datastore.Selects(pools[i].Spec.NamespaceSelector, o.GetLabels()) {
+			return c, fmt.Errorf("annotation %s of %s: pool %q is not allowed in the namespace; select it by spec.namespaceSelector of the IPPool", poolAnnotation, by, chosen)
 		}
 		return client.Choice{Pool: chosen, Network: network}, nil
 	}
@@ -110,7 +115,7 @@ func (r *Resolver) namespace(ctx context.Context, name string) (metav1.Object, e
 func (r *Resolver) poolsOf(ctx context.Context, pod metav1.Object, networks []datastore.Network) (pools []string, err error) {
 	for _, n := range networks {
 		if n.Name == r.PrimaryNetwork {
-			pools = append(pools, n.Pool)
+			pools = append(pools, n.Pool())
 		}
 	}
 	selections, err := parseSelections(pod.GetAnnotations()[nad.NetworkAttachmentAnnot], pod.GetNamespace())
@@ -172,34 +177,32 @@ func checkChoice(chosen, own string, pools []datastore.Pool, networks []datastor
 		return "", mismatchError(fmt.Sprintf(format, args...))
 	}
 	switch {
-	case c.Tenant != o.Tenant:
-		return mismatch("pool %q belongs to tenant %q, and pool %q of the network to tenant %q", chosen, c.Tenant, own, o.Tenant)
-	case c.Mode != o.Mode:
-		return mismatch("pool %q is %s, and pool %q of the network is %s", chosen, c.Mode, own, o.Mode)
-	case c.Mode == datastore.Flat:
-		pool, _ := c.IPAM()
-		ownPool, _ := o.IPAM() // a pool that is not valid has no subnets
-		for _, s := range pool.Subnets() {
-			if !slices.Contains(ownPool.Subnets(), s) {
+	case c.Spec.Tenant != o.Spec.Tenant:
+		return mismatch("pool %q belongs to tenant %q, and pool %q of the network to tenant %q", chosen, c.Spec.Tenant, own, o.Spec.Tenant)
+	case c.Spec.Mode != o.Spec.Mode:
+		return mismatch("pool %q is %s, and pool %q of the network is %s", chosen, c.Spec.Mode, own, o.Spec.Mode)
+	case !c.IsRouted():
+		for _, s := range c.Subnets() {
+			if !slices.Contains(o.Subnets(), s) {
 				return mismatch("pool %q is on subnet %s, and pool %q of the network is not; create a Network for it", chosen, s, own)
 			}
 		}
 	}
-	if reason := datastore.CheckPools(pools)[chosen]; reason != "" {
+	if reason := datastore.CheckPools(pools)[chosen].Message; reason != "" {
 		return "", fmt.Errorf("pool %q is not ready: %s", chosen, reason)
 	}
-	if c.Mode == datastore.Flat {
+	if !c.IsRouted() {
 		return "", nil
 	}
-	kind := ""
+	var kind v1alpha1.NetworkType
 	for _, n := range networks {
-		if n.Pool == own && n.IsRouted() {
-			kind = n.Type
+		if n.Pool() == own && n.IsRouted() {
+			kind = n.Spec.Type
 		}
 	}
 	disabled := datastore.CheckNetworks(networks, pools)
 	for _, n := range networks {
-		if n.Pool == chosen && n.Type == kind && disabled[n.Name] == "" {
+		if n.Pool() == chosen && n.Spec.Type == kind && disabled[n.Name].Reason == "" {
 			return n.Name, nil
 		}
 	}

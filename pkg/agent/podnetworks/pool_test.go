@@ -16,23 +16,22 @@ import (
 
 func TestCheckChoice(t *testing.T) {
 	t.Parallel()
-	pool := func(name, mode, subnet, more string) datastore.Pool {
-		return datastore.Pool{Meta: datastore.Meta{Name: name, UID: name},
-			PoolSpec: datastore.PoolSpec{Mode: mode, Ranges: [][]json.RawMessage{{json.RawMessage(`{"subnet": "` + subnet + `"` + more + `}`)}}}}
+	pool := func(name, mode, addresses string) datastore.Pool {
+		return datastoretest.Pool(name, "mode: "+mode+", ipv4: {ranges: [{subnet: "+addresses+"}]}")
 	}
-	network := func(name, kind, pool string) datastore.Network {
-		return datastore.Network{Meta: datastore.Meta{Name: name, UID: name}, NetworkSpec: datastore.NetworkSpec{Type: kind, Pool: pool}}
-	}
-	tenant := pool("tenant", datastore.Flat, "192.0.2.0/24", "")
-	tenant.Tenant = "red"
+	tenant := pool("tenant", "Flat", "192.0.2.0/24")
+	tenant.Spec.Tenant = "red"
 	pools := []datastore.Pool{
-		pool("lan", datastore.Flat, "192.0.2.0/24", `, "rangeStart": "192.0.2.100", "rangeEnd": "192.0.2.199"`),
-		pool("db", datastore.Flat, "192.0.2.0/24", `, "rangeStart": "192.0.2.50", "rangeEnd": "192.0.2.59"`),
-		pool("overlaps", datastore.Flat, "192.0.2.0/24", ""), pool("other", datastore.Flat, "198.51.100.0/24", ""), tenant,
-		pool("pods", datastore.Routed, "10.71.0.0/16", ""), pool("more", datastore.Routed, "10.72.0.0/16", ""), pool("vxlan", datastore.Routed, "10.73.0.0/16", ""),
+		pool("lan", "Flat", "192.0.2.0/24, start: 192.0.2.100, end: 192.0.2.199"),
+		pool("db", "Flat", "192.0.2.0/24, start: 192.0.2.50, end: 192.0.2.59"),
+		pool("overlaps", "Flat", "192.0.2.0/24"), pool("other", "Flat", "198.51.100.0/24"), tenant,
+		pool("pods", "Routed", "10.71.0.0/16"), pool("more", "Routed", "10.72.0.0/16"), pool("vxlan", "Routed", "10.73.0.0/16"),
 	}
-	networks := []datastore.Network{network("pods", datastore.HostGW, "pods"), network("more-pods", datastore.HostGW, "more"), network("vxlan", datastore.HostGW, "vxlan")}
-	networks[2].Type, networks[2].VNI = datastore.VXLAN, 7
+	networks := []datastore.Network{
+		datastoretest.Network("pods", "type: HostGW, ipam: {pool: pods}"),
+		datastoretest.Network("more-pods", "type: HostGW, ipam: {pool: more}"),
+		datastoretest.Network("vxlan", "type: VXLAN, ipam: {pool: vxlan}, vxlan: {vni: 7}"),
+	}
 	for _, tt := range []struct{ chosen, own, want string }{
 		{"db", "lan", ""},
 		{"more", "pods", "more-pods"},
@@ -40,8 +39,8 @@ func TestCheckChoice(t *testing.T) {
 		{"overlaps", "lan", `pool "overlaps" is not ready: 192.0.2.1-192.0.2.254 overlaps pool "db", which is older`},
 		{"other", "lan", `pool "other" is on subnet 198.51.100.0/24, and pool "lan" of the network is not; create a Network for it`},
 		{"tenant", "lan", `pool "tenant" belongs to tenant "red", and pool "lan" of the network to tenant ""`},
-		{"db", "pods", `pool "db" is flat, and pool "pods" of the network is routed`},
-		{"vxlan", "pods", `pool "vxlan" has no routes: create a Network of type hostgw for it`},
+		{"db", "pods", `pool "db" is Flat, and pool "pods" of the network is Routed`},
+		{"vxlan", "pods", `pool "vxlan" has no routes: create a Network of type HostGW for it`},
 	} {
 		got, err := checkChoice(tt.chosen, tt.own, pools, networks)
 		if err != nil {
@@ -58,19 +57,16 @@ func TestCheckChoice(t *testing.T) {
 func TestChoosePool(t *testing.T) {
 	t.Parallel()
 	store := datastoretest.NewFake()
-	for _, text := range []string{
-		`{"name": "pods", "mode": "routed", "ranges": [[{"subnet": "10.71.0.0/16"}]]}`,
-		`{"name": "lan", "mode": "flat", "ranges": [[{"subnet": "192.0.2.0/24", "rangeStart": "192.0.2.100"}]]}`,
-		`{"name": "shop", "mode": "flat", "ranges": [[{"subnet": "192.0.2.0/24", "rangeEnd": "192.0.2.89"}]], "namespaces": ["other", "default"]}`,
-		`{"name": "db", "mode": "flat", "ranges": [[{"subnet": "192.0.2.0/24", "rangeStart": "192.0.2.90", "rangeEnd": "192.0.2.99"}]], "namespaces": ["other"]}`,
+	const lan = "mode: Flat, ipv4: {ranges: [{subnet: 192.0.2.0/24, "
+	for name, spec := range map[string]string{
+		"pods":   "mode: Routed, ipv4: {ranges: [{subnet: 10.71.0.0/16}]}",
+		"lan":    lan + "start: 192.0.2.100}]}",
+		"shop":   lan + "end: 192.0.2.69}]}, namespaceSelector: {matchLabels: {team: shop}}",
+		"all":    lan + "start: 192.0.2.70, end: 192.0.2.79}]}, namespaceSelector: {}",
+		"closed": lan + "start: 192.0.2.80, end: 192.0.2.89}]}",
+		"db":     lan + "start: 192.0.2.90, end: 192.0.2.99}]}, namespaceSelector: {matchLabels: {team: db}}",
 	} {
-		p, err := datastore.LoadPool([]byte(text))
-		if err == nil {
-			_, err = datastore.Client{Backend: store}.CreatePool(t.Context(), p)
-		}
-		if err != nil {
-			t.Fatal(err)
-		}
+		datastoretest.PutPool(t, datastore.Client{Backend: store}, name, spec)
 	}
 	task := &Resolver{Client: kubetest.New(t), State: statetest.Synced(t, store)}
 	for _, tt := range []struct{ ofNamespace, ofPod, own, want, err string }{
@@ -78,12 +74,15 @@ func TestChoosePool(t *testing.T) {
 		{"shop", "", "pods", "pods", ""},
 		{"shop", "lan", "lan", "lan", ""},
 		{"", "shop", "lan", "shop", ""},
-		{"", "shop", "pods", "pods", `pool "shop" is flat`},
+		{"", "shop", "pods", "pods", `pool "shop" is Flat`},
 		{"none", "", "pods", "pods", `there is no pool "none"`},
 		{"", "db", "lan", "lan", `pool "db" is not allowed in the namespace`},
 		{"", "db", "db", "db", ""},
+		{"", "all", "lan", "all", ""},
+		{"", "closed", "lan", "lan", `pool "closed" is not allowed in the namespace`},
 	} {
-		namespace := &metav1.PartialObjectMetadata{ObjectMeta: metav1.ObjectMeta{Name: "default", Annotations: map[string]string{poolAnnotation: tt.ofNamespace}}}
+		namespace := &metav1.PartialObjectMetadata{ObjectMeta: metav1.ObjectMeta{Name: "default", Labels: map[string]string{"team": "shop"},
+			Annotations: map[string]string{poolAnnotation: tt.ofNamespace}}}
 		if err := task.Namespaces.GetStore().Add(namespace); err != nil {
 			t.Fatal(err)
 		}

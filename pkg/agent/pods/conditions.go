@@ -81,7 +81,7 @@ func poolConditions(pools []datastore.Pool, invalid []*datastore.InvalidObject) 
 		if _, found := out[p.Name]; found {
 			continue // p is an earlier version
 		}
-		c := condition{revision: p.Revision, message: messages[p.Name]}
+		c := condition{revision: p.Revision, message: messages[p.Name].Message}
 		switch {
 		case p.Deleting:
 			c.reason = "Deleting"
@@ -106,20 +106,20 @@ func networkConditions(networks []datastore.Network, pools []datastore.Pool, inv
 		if _, found := out[n.Name]; found {
 			continue // n is an earlier version
 		}
-		c := condition{revision: n.Revision, message: messages[n.Name]}
+		c := condition{revision: n.Revision, message: messages[n.Name].Message}
 		if c.message == "" { // else the VNI may be that of another network
-			c.vni = &n.VNI
+			c.vni = new(n.VNI())
 		}
-		pool := ofPools[n.Pool]
+		pool := ofPools[n.Pool()]
 		switch {
 		case n.Deleting:
 			c.reason, c.message = "Deleting", "the network is being deleted"
-		case n.HasVNI() && n.VNI == 0:
+		case n.HasVNI() && n.VNI() == 0:
 			c.reason = "VNIPending"
 		case pool.reason != "":
-			c.reason, c.message = "PoolNotReady", fmt.Sprintf("pool %q: %s", n.Pool, pool.message)
+			c.reason, c.message = "PoolNotReady", fmt.Sprintf("pool %q: %s", n.Pool(), pool.message)
 		case c.message != "":
-			c.reason = "Invalid"
+			c.reason = messages[n.Name].Reason
 		case definitions[n.Name].err != nil:
 			if c.message = definitions[n.Name].err.Error(); !definitions[n.Name].usable {
 				c.reason = "DefinitionFailed"

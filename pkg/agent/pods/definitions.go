@@ -13,10 +13,8 @@ import (
 
 	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/pkg/agent/kube"
+	"github.com/underlay-cni/underlay/pkg/netconf"
 )
-
-// allNamespaces is the entry for every namespace in datastore.NetworkSpec.Namespaces.
-const allNamespaces = "*"
 
 // definitionResult says whether the NetworkAttachmentDefinitions of a network could be written.
 type definitionResult struct {
@@ -104,28 +102,23 @@ func (t *Task) createDefinition(ctx context.Context, key, config string) error {
 // definitions returns the configurations, by namespace/name.
 func (t *Task) definitions(ctx context.Context, networks []datastore.Network) (map[string]string, error) {
 	out := make(map[string]string)
-	var existing []string
-	if slices.ContainsFunc(networks, func(n datastore.Network) bool { return len(n.Namespaces) > 0 }) {
+	var existing []metav1.PartialObjectMetadata
+	if slices.ContainsFunc(networks, func(n datastore.Network) bool { return n.Spec.NamespaceSelector != nil }) {
 		all, err := t.Metadata.Resource(kube.NamespaceResource).List(ctx, metav1.ListOptions{})
 		if err != nil {
 			return nil, fmt.Errorf("namespaces: %w", err)
 		}
 		for _, n := range all.Items {
 			if n.DeletionTimestamp == nil {
-				existing = append(existing, n.Name)
+				existing = append(existing, n)
 			}
 		}
 	}
 	for _, n := range networks {
 		for _, namespace := range existing {
-			if n.Deleting || !slices.Contains(n.Namespaces, namespace) && !slices.Contains(n.Namespaces, allNamespaces) {
-				continue
+			if !n.Deleting && datastore.Selects(n.Spec.NamespaceSelector, namespace.Labels) {
+				out[namespace.Name+"/"+n.Name] = string(netconf.Secondary(n))
 			}
-			config, err := kube.NetConf(n)
-			if err != nil {
-				return nil, err
-			}
-			out[namespace+"/"+n.Name] = config
 		}
 	}
 	return out, nil

@@ -17,6 +17,7 @@ import (
 	"k8s.io/client-go/dynamic/fake"
 
 	"github.com/underlay-cni/underlay/ipam/datastore"
+	"github.com/underlay-cni/underlay/ipam/datastore/datastoretest"
 	"github.com/underlay-cni/underlay/pkg/agent/kube"
 	"github.com/underlay-cni/underlay/pkg/agent/kube/kubetest"
 )
@@ -24,20 +25,21 @@ import (
 func TestConditions(t *testing.T) {
 	t.Parallel()
 	pool := func(name string, created int64, subnet string) datastore.Pool {
-		return datastore.Pool{Meta: datastore.Meta{Name: name, UID: name, Created: created, Revision: 7},
-			PoolSpec: datastore.PoolSpec{Mode: datastore.Flat, Ranges: [][]json.RawMessage{{json.RawMessage(`{"subnet":"` + subnet + `"}`)}}}}
+		p := datastoretest.Pool(name, "mode: Flat, ipv4: {ranges: [{subnet: "+subnet+"}]}")
+		p.Created, p.Revision = created, 7
+		return p
 	}
 	deleting := pool("deleting", 3, "10.9.0.0/24")
 	deleting.Deleting = true
 	small := pool("small", 5, "10.7.0.0/24")
-	small.BlockSize, small.Quota = 28, 15
+	small.Spec.BlockSize.IPv4, small.Spec.Quota.Total = 28, 15
 	pools := []datastore.Pool{pool("lan", 1, "10.5.0.0/24"), pool("overlaps", 2, "10.5.0.0/25"), deleting, pool("invalid", 4, "10.6.0.0/24"), small}
 	network := func(name, pool string) datastore.Network {
-		return datastore.Network{Meta: datastore.Meta{Name: name, UID: name}, NetworkSpec: datastore.NetworkSpec{Type: datastore.MACVLAN, Interface: "eth1", Pool: pool}}
+		return datastoretest.Network(name, "type: Macvlan, macvlan: {parent: eth1}, ipam: {pool: "+pool+"}")
 	}
-	segment := datastore.Network{Meta: datastore.Meta{Name: "segment"}, NetworkSpec: datastore.NetworkSpec{Type: datastore.Segment}}
+	segment := datastoretest.Network("segment", "type: Segment")
 	networks := []datastore.Network{network("lan", "lan"), network("overlaps", "overlaps"), network("none", "none"), network("taken", "lan"), network("partly", "lan"), segment}
-	invalid := []*datastore.InvalidObject{{Kind: datastore.PoolKind, Meta: datastore.Meta{Name: "invalid"}, Err: errors.New("bad subnet")}}
+	invalid := []*datastore.InvalidObject{{Object: datastore.Object{Kind: datastore.PoolKind, Meta: datastore.Meta{Name: "invalid"}}, Err: errors.New("bad subnet")}}
 	got := make(map[string]string)
 	for name, c := range poolConditions(pools, invalid) {
 		got["pool "+name] = fmt.Sprint(c.revision, " ", c.reason, ": ", c.message)
@@ -50,13 +52,13 @@ func TestConditions(t *testing.T) {
 		"pool overlaps":    `7 Overlap: 10.5.0.1-10.5.0.126 overlaps pool "lan", which is older`,
 		"pool deleting":    "7 Deleting: the pool is deleted as soon as no network and no container uses it",
 		"pool invalid":     "0 Invalid: bad subnet",
-		"pool small":       "7 QuotaTooSmall: pool.quota: 15 is less than 16, the addresses of one block of each range set; nodes hold whole blocks",
+		"pool small":       "7 QuotaTooSmall: spec.quota.total: 15 is less than 16, the addresses of one block of each family; nodes hold whole blocks",
 		"network lan":      ": ",
 		"network overlaps": `PoolNotReady: pool "overlaps": 10.5.0.1-10.5.0.126 overlaps pool "lan", which is older`,
-		"network none":     `Invalid: network.pool: there is no pool "none"; create it first`,
+		"network none":     `PoolNotReady: spec.ipam.pool: there is no valid pool "none"; create it first`,
 		"network taken":    "DefinitionFailed: exists already",
 		"network partly":   ": a quota",
-		"network segment":  "VNIPending: network.vni: not allocated yet; the leading agent or controller allocates it",
+		"network segment":  "VNIPending: the network has no VNI yet; the controller or the leading agent allocates one",
 	}
 	if diff := cmp.Diff(want, got); diff != "" {
 		t.Errorf("(-want +got):\n%s", diff)
@@ -67,7 +69,9 @@ func TestConditions(t *testing.T) {
 func TestStatusVNI(t *testing.T) {
 	t.Parallel()
 	network := func(name string, created int64, kind string, vni int) datastore.Network {
-		return datastore.Network{Meta: datastore.Meta{Name: name, Created: created}, NetworkSpec: datastore.NetworkSpec{Type: kind, VNI: vni}}
+		n := datastoretest.Network(name, fmt.Sprintf("type: %s, segment: {vni: %d}", kind, vni))
+		n.Created = created
+		return n
 	}
 	status := map[string]any{}
 	o := &unstructured.Unstructured{Object: map[string]any{"apiVersion": kube.GroupVersion.String(), "kind": "Network", "status": status}}
@@ -76,12 +80,12 @@ func TestStatusVNI(t *testing.T) {
 		changes bool
 		want    any // status.vni afterwards
 	}{
-		{network("blue", 2, datastore.Segment, 4096), true, 4096.0},
-		{network("blue", 2, datastore.Segment, 4096), false, 4096.0},
-		{network("blue", 2, datastore.Segment, 5000), true, 4096.0}, // red has it
-		{network("blue", 2, datastore.HostGW, 0), true, nil},
+		{network("blue", 2, "Segment", 4096), true, 4096.0},
+		{network("blue", 2, "Segment", 4096), false, 4096.0},
+		{network("blue", 2, "Segment", 5000), true, 4096.0}, // red has it
+		{network("blue", 2, "HostGW", 0), true, nil},
 	} {
-		c := networkConditions([]datastore.Network{network("red", 1, datastore.Segment, 5000), tt.network}, nil, nil, nil)["blue"]
+		c := networkConditions([]datastore.Network{network("red", 1, "Segment", 5000), tt.network}, nil, nil, nil)["blue"]
 		patch, err := c.patch(o)
 		if err != nil || (patch != nil) != tt.changes {
 			t.Fatalf("%+v: %s, %v; want a change: %v", tt.network, patch, err, tt.changes)

@@ -18,7 +18,7 @@ type Overlay struct {
 	// Entries are the neighbours and FDB entries of all peers. Those of peers that are reached directly are there, too, so that
 	// their routes can change to VXLAN at any time.
 	Entries []vxlan.DesiredEntry
-	// Partial: entries that are not in Entries stay in the kernel; see state.Topology.Invalid.
+	// Partial: entries that are not in Entries stay in the kernel; see state.Topology.Partial.
 	Partial bool
 }
 
@@ -30,8 +30,8 @@ func (p *planner) addOverlay(n state.Network) {
 		return
 	}
 	local := p.localVTEP()
-	o := Overlay{Partial: len(p.topology.Invalid) > 0, Device: vxlan.Device{
-		Network: n.Name, VNI: n.VNI, Port: n.Port, Parent: local.device, Local: local.Addr, MAC: vxlan.DeviceMAC(string(p.topology.Self), n.Name),
+	o := Overlay{Partial: p.topology.Partial, Device: vxlan.Device{
+		Network: n.Name, VNI: n.VNI(), Port: n.Port(), Parent: local.device, Local: local.Addr, MAC: vxlan.DeviceMAC(string(p.topology.Self), n.Name),
 	}}
 	for _, b := range n.Blocks {
 		if b.Node == p.topology.Self {
@@ -40,7 +40,7 @@ func (p *planner) addOverlay(n state.Network) {
 		}
 	}
 	p.addNetwork(n, &o)
-	p.addInterface(vxlan.Name(n.VNI))
+	p.addInterface(vxlan.Name(n.VNI()))
 	p.plan.Overlays = append(p.plan.Overlays, o)
 }
 

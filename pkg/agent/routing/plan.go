@@ -9,6 +9,7 @@ import (
 
 	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
+	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
 	"github.com/underlay-cni/underlay/pkg/routetable"
 	"github.com/underlay-cni/underlay/pkg/rtnl"
 )
@@ -79,16 +80,16 @@ func (p *Plan) paths() (out []state.Path) {
 // newPlan computes the plan for the host state h. preferred are the interfaces to try first; peers know this node by their addresses.
 // state returns what is known of a neighbour.
 func newPlan(s *state.Topology, h rtnl.HostState, preferred []string, state func(rtnl.NeighKey) rtnl.NeighState) *Plan {
-	p := planner{topology: s, plan: &Plan{PoolPrefixes: s.Prefixes(), Partial: len(s.Invalid) > 0}, state: state, own: make(map[netip.Addr]bool), index: make(map[routetable.Route]int)}
+	p := planner{topology: s, plan: &Plan{PoolPrefixes: s.Prefixes(), Partial: s.Partial}, state: state, own: make(map[netip.Addr]bool), index: make(map[routetable.Route]int)}
 	p.readSubnets(h, preferred)
 	cause, fix := explainNoAddress(h, preferred)
 	p.addresses, p.noAddress = nodeAddresses(h, preferred), cause+"; "+fix
 	for _, n := range s.Networks {
 		switch {
 		case n.Reason != "":
-		case n.Type == datastore.HostGW:
+		case n.Spec.Type == v1alpha1.NetworkHostGW:
 			p.addNetwork(n, nil)
-		case n.Type == datastore.VXLAN:
+		case n.Spec.Type == v1alpha1.NetworkVXLAN:
 			p.addOverlay(n)
 		}
 	}
@@ -261,17 +262,17 @@ func (p *planner) newPeer(n state.Network, id datastore.NodeID, ipv6 bool, o *Ov
 		peer.Reason = "the datastore has no valid record of the node"
 		return peer
 	}
-	if n.Type == datastore.HostGW || n.DirectRouting {
-		p.routeDirectly(&peer, node, ipv6, n.Type == datastore.VXLAN)
+	if n.Spec.Type == v1alpha1.NetworkHostGW || n.DirectRouting() {
+		p.routeDirectly(&peer, node, ipv6, n.Spec.Type == v1alpha1.NetworkVXLAN)
 	}
-	if addrs, _ := addressesOf(node, ipv6); n.ViaRouters && len(peer.OnLink) == 0 && !slices.ContainsFunc(addrs, func(a netip.Addr) bool { return p.own[a] }) {
+	if addrs, _ := addressesOf(node, ipv6); n.ViaRouters() && len(peer.OnLink) == 0 && !slices.ContainsFunc(addrs, func(a netip.Addr) bool { return p.own[a] }) {
 		peer.ViaRouter = true
 		if len(addrs) > 0 {
 			peer.Address = addrs[0]
 		}
 	}
-	peer.Alternatives = len(peer.OnLink) > 1 || len(peer.OnLink) > 0 && n.DirectRouting
-	if n.Type == datastore.VXLAN && peer.Interface == "" {
+	peer.Alternatives = len(peer.OnLink) > 1 || len(peer.OnLink) > 0 && n.DirectRouting()
+	if n.Spec.Type == v1alpha1.NetworkVXLAN && peer.Interface == "" {
 		p.routeOverVXLAN(&peer, node, o)
 	}
 	if o != nil {

@@ -11,8 +11,10 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/underlay-cni/underlay/ipam/datastore"
+	"github.com/underlay-cni/underlay/ipam/datastore/datastoretest"
 	"github.com/underlay-cni/underlay/pkg/agent/config"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
+	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
 	"github.com/underlay-cni/underlay/pkg/rtnl"
 	"github.com/underlay-cni/underlay/pkg/vxlan"
 )
@@ -39,8 +41,8 @@ func node(id string, a ...string) datastore.Node {
 
 // network returns a network of the pool 10.5.0.0/16 and 2001:db8:5::/112. Blocks are
 // written "node cidr".
-func network(spec datastore.NetworkSpec, blocks ...string) state.Network {
-	n := state.Network{Network: datastore.Network{Meta: datastore.Meta{Name: "pods"}, NetworkSpec: spec}, PoolUID: "pool",
+func network(spec string, blocks ...string) state.Network {
+	n := state.Network{Network: datastoretest.Network("pods", spec), PoolUID: "pool",
 		Prefixes: []netip.Prefix{netip.MustParsePrefix("10.5.0.0/16"), netip.MustParsePrefix("2001:db8:5::/112")}}
 	for _, b := range blocks {
 		id, cidr, _ := strings.Cut(b, " ")
@@ -91,7 +93,7 @@ func unknown(rtnl.NeighKey) rtnl.NeighState { return rtnl.NeighUnknown }
 
 func TestPlanHostGW(t *testing.T) {
 	t.Parallel()
-	pods := network(datastore.NetworkSpec{Type: datastore.HostGW}, "n1 10.5.0.0/26", "n2 10.5.0.64/26", "n3 10.5.0.128/26", "n2 2001:db8:5::40/122")
+	pods := network("type: HostGW", "n1 10.5.0.0/26", "n2 10.5.0.64/26", "n3 10.5.0.128/26", "n2 2001:db8:5::40/122")
 	nodes := []datastore.Node{node("n1", "192.0.2.1"), node("n2", "192.0.2.2", "2001:db8::2"), node("n3", "203.0.113.3", "198.51.100.3"), node("n5", "10.5.0.9"), node("n6", "10.9.0.6")}
 	eth1, eth2 := hostLink("eth1", true, true, "192.0.2.1/24", "2001:db8::1/64"), hostLink("eth2", true, true, "198.51.100.1/24")
 	const own = "unreachable 10.5.0.0/26 metric 1048576 # \n"
@@ -101,11 +103,11 @@ func TestPlanHostGW(t *testing.T) {
 `
 	add := func(blocks ...string) []state.Network {
 		n := pods
-		n.Blocks = append(slices.Clone(n.Blocks), network(n.NetworkSpec, blocks...).Blocks...)
+		n.Blocks = append(slices.Clone(n.Blocks), network("", blocks...).Blocks...)
 		return []state.Network{n}
 	}
 	viaRouters := add("n3 2001:db8:5::80/122", "n4 10.5.1.0/26")
-	viaRouters[0].ViaRouters = true
+	viaRouters[0].Spec.HostGW = &v1alpha1.HostGW{ViaRouters: true}
 	broken := pods
 	broken.Reason = "pool is missing"
 	tests := []struct {
@@ -199,7 +201,7 @@ n3 [10.5.0.128/26]: the node has no IPv6 address in the datastore
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel()
-			n := network(datastore.NetworkSpec{Type: datastore.VXLAN, VNI: 7, Port: 8472, DirectRouting: tt.direct}, "n1 10.5.0.0/26", "n2 10.5.0.64/26",
+			n := network(fmt.Sprintf("type: VXLAN, vxlan: {vni: 7, directRouting: %t}", tt.direct), "n1 10.5.0.0/26", "n2 10.5.0.64/26",
 				"n3 10.5.0.128/26", "n1 10.5.3.0/26", "n1 2001:db8:5::/122", "n2 2001:db8:5::40/122")
 			p := newPlan(snapshot([]state.Network{n}, nodes...), rtnl.HostState{Links: tt.links}, []string{"eth1"}, tt.state)
 			got := strings.NewReplacer(macOf("n2"), "MAC2", macOf("n3"), "MAC3").Replace(golden(p))
@@ -253,8 +255,8 @@ func TestUplinks(t *testing.T) {
 				return rtnl.NeighUnknown
 			}
 			s := snapshot([]state.Network{
-				network(datastore.NetworkSpec{Type: datastore.HostGW}, "n2 10.5.0.0/26"),
-				network(datastore.NetworkSpec{Type: datastore.VXLAN, VNI: 7, Port: 8472}, "n2 10.5.0.0/26"),
+				network("type: HostGW", "n2 10.5.0.0/26"),
+				network("type: VXLAN, vxlan: {vni: 7}", "n2 10.5.0.0/26"),
 			}, node("n1", a+"1", b+"1"), node("n2", strings.Fields(tt.peer)...))
 			p := newPlan(s, rtnl.HostState{Links: tt.links}, []string{"eth1", "eth2"}, states)
 			if got := fmt.Sprint(p.Peers[0].Address, " ", p.Peers[0].Interface); got != tt.direct {
@@ -287,7 +289,7 @@ func TestPreferredInterfaces(t *testing.T) {
 		{nil, []string{"192.0.2.99", "198.51.100.9"}, "192.0.2.99 a"},
 		{[]string{"nosuch"}, []string{"203.0.113.1", "198.51.100.9"}, "198.51.100.9 b"},
 	} {
-		s := snapshot([]state.Network{network(datastore.NetworkSpec{Type: datastore.HostGW}, "n2 10.5.0.0/26")}, node("n2", tt.peer...))
+		s := snapshot([]state.Network{network("type: HostGW", "n2 10.5.0.0/26")}, node("n2", tt.peer...))
 		p := newPlan(s, host, tt.preferred, unknown).Peers[0]
 		if got := fmt.Sprint(p.Address, " ", p.Interface); got != tt.want {
 			t.Errorf("preferred %q, addresses %q: %s, want %s", tt.preferred, tt.peer, got, tt.want)

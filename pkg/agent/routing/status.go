@@ -11,6 +11,7 @@ import (
 
 	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/pkg/agent/api"
+	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
 	"github.com/underlay-cni/underlay/pkg/link"
 	"github.com/underlay-cni/underlay/pkg/reconciler"
 	"github.com/underlay-cni/underlay/pkg/routetable"
@@ -127,7 +128,7 @@ func (t *Task) Status() api.Routing {
 			reason = oneLine(now.err)
 		}
 		out.Networks = append(out.Networks, api.RoutingNetwork{
-			Name: n.Name, Type: n.Type, Pool: n.Pool, Prefixes: append([]netip.Prefix{}, n.Prefixes...), Own: own,
+			Name: n.Name, Type: string(n.Spec.Type), Pool: n.Pool(), Prefixes: append([]netip.Prefix{}, n.Prefixes...), Own: own,
 			Ready: reason == "" && now.plan != nil, Reason: reason,
 		})
 	}
@@ -147,9 +148,9 @@ func (t *Task) strictInterfaces(now status) (out []api.StrictInterface) {
 	for _, n := range now.topology.Networks {
 		switch {
 		case n.Reason != "":
-		case n.Type == datastore.VXLAN:
+		case n.Spec.Type == v1alpha1.NetworkVXLAN:
 			names = append(names, preferred...)
-		case n.ViaRouters && len(t.uplinks(now)) > 1:
+		case n.ViaRouters() && len(t.uplinks(now)) > 1:
 			names = append(names, t.uplinks(now)...)
 		}
 	}

@@ -9,9 +9,9 @@ import (
 	"time"
 
 	"github.com/underlay-cni/underlay/ipam"
-	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/pkg/agent/api"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
+	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
 	"github.com/underlay-cni/underlay/pkg/rtnl"
 	"github.com/underlay-cni/underlay/pkg/vxlan"
 )
@@ -46,7 +46,7 @@ func (t *Task) Sync(ctx context.Context, snapshot *state.Snapshot) (state.Status
 	now.err = t.routes.Err()
 	out.Problems = append(out.Problems, t.enableForwarding(now)...)
 	t.addProblems(&out, now)
-	now.result.Networks, now.result.Partial, now.result.Paths = t.networks(now), len(now.topology.Invalid) > 0, now.plan.paths()
+	now.result.Networks, now.result.Partial, now.result.Paths = t.networks(now), now.topology.Partial, now.plan.paths()
 	out.Routing, out.Pending = new(now.result), now.err != nil
 	return out, errors.Join(now.err, deviceErr)
 }
@@ -189,7 +189,7 @@ func (t *Task) enableForwarding(now status) (problems []api.Problem) {
 			devices = append(devices, name)
 		}
 	}
-	if slices.ContainsFunc(now.topology.Networks, func(n state.Network) bool { return n.ViaRouters && n.Reason == "" }) {
+	if slices.ContainsFunc(now.topology.Networks, func(n state.Network) bool { return n.ViaRouters() && n.Reason == "" }) {
 		for _, name := range t.uplinks(now) {
 			if !slices.Contains(devices, name) {
 				devices = append(devices, name)
@@ -223,11 +223,11 @@ func (t *Task) forward(device string, ipv6 bool) (problems []api.Problem) {
 func (t *Task) networks(now status) map[string]ipam.NetworkState {
 	networks := make(map[string]ipam.NetworkState)
 	for _, n := range now.topology.Networks {
-		s := ipam.NetworkState{Tenant: n.Tenant, VNI: n.VNI, Port: n.Port, Reason: t.unroutedReason(n)}
+		s := ipam.NetworkState{Tenant: n.Tenant(), VNI: n.VNI(), Port: n.Port(), Reason: t.unroutedReason(n)}
 		if s.Reason == "" && now.err != nil {
 			s.Reason = now.err.Error()
 		}
-		if s.Ready = s.Reason == ""; n.ViaRouters {
+		if s.Ready = s.Reason == ""; n.ViaRouters() {
 			s.AnnouncedPool = n.PoolUID
 		}
 		networks[n.Name] = s
@@ -237,8 +237,8 @@ func (t *Task) networks(now status) map[string]ipam.NetworkState {
 
 // unroutedReason returns why there are no routes in a network; "" if there are.
 func (t *Task) unroutedReason(n state.Network) string {
-	if n.Reason == "" && n.Type == datastore.VXLAN {
-		if err := t.overlays.deviceErr(n.VNI); err != nil {
+	if n.Reason == "" && n.Spec.Type == v1alpha1.NetworkVXLAN {
+		if err := t.overlays.deviceErr(n.VNI()); err != nil {
 			return err.Error()
 		}
 	}
@@ -256,7 +256,11 @@ func (t *Task) addProblems(out *state.Status, now status) {
 		}
 	}
 	if invalid := now.topology.Invalid; len(invalid) > 0 {
-		out.Problem("InvalidObjects", fmt.Sprintf("%d objects of the datastore are invalid; until they are corrected, no route is deleted; the first one: %v",
-			len(invalid), invalid[0]), "correct or delete them")
+		harm := "they are not used"
+		if now.topology.Partial {
+			harm = "routes may depend on them, so none is deleted"
+		}
+		out.Problem("InvalidObjects", fmt.Sprintf("%d objects of the datastore are invalid; %s; the first one: %v", len(invalid), harm, invalid[0]),
+			"correct or delete them")
 	}
 }

@@ -154,18 +154,18 @@ func TestUplinksOfRouters(t *testing.T) {
 	t.Parallel()
 	eth1, eth2 := hostLink("eth1", true, true, "192.0.2.1/24"), hostLink("eth2", true, true, "198.51.100.1/24")
 	for _, tt := range []struct {
-		spec               datastore.NetworkSpec
+		spec               string
 		configured         []config.Interface
 		uplinks            []string
 		peer               string // the interface by which a peer is reached
 		forwarding, strict string
 	}{
-		{datastore.NetworkSpec{Type: datastore.HostGW}, nil, []string{"eth1", "eth2"}, "eth1", "[eth1]", "[]"},
-		{datastore.NetworkSpec{Type: datastore.HostGW}, nil, []string{"eth1", "eth2"}, "eth2", "[eth1]", "[eth1]"},
-		{datastore.NetworkSpec{Type: datastore.VXLAN}, nil, []string{"eth1", "eth2"}, "eth1", "[eth1]", "[eth1]"},
-		{datastore.NetworkSpec{Type: datastore.HostGW, ViaRouters: true}, nil, []string{"eth1"}, "eth1", "[eth1]", "[]"},
-		{datastore.NetworkSpec{Type: datastore.HostGW, ViaRouters: true}, nil, []string{"eth1", "eth2"}, "eth1", "[eth1 eth2]", "[eth1 eth2]"},
-		{datastore.NetworkSpec{Type: datastore.HostGW, ViaRouters: true}, []config.Interface{{Name: "eth1"}}, []string{"eth1", "eth2"}, "eth1", "[eth1]", "[]"},
+		{"type: HostGW", nil, []string{"eth1", "eth2"}, "eth1", "[eth1]", "[]"},
+		{"type: HostGW", nil, []string{"eth1", "eth2"}, "eth2", "[eth1]", "[eth1]"},
+		{"type: VXLAN", nil, []string{"eth1", "eth2"}, "eth1", "[eth1]", "[eth1]"},
+		{"type: HostGW, hostgw: {viaRouters: true}", nil, []string{"eth1"}, "eth1", "[eth1]", "[]"},
+		{"type: HostGW, hostgw: {viaRouters: true}", nil, []string{"eth1", "eth2"}, "eth1", "[eth1 eth2]", "[eth1 eth2]"},
+		{"type: HostGW, hostgw: {viaRouters: true}", []config.Interface{{Name: "eth1"}}, []string{"eth1", "eth2"}, "eth1", "[eth1]", "[]"},
 	} {
 		ns := newUplinks(t)
 		host, err := openHost(ns)
@@ -392,7 +392,7 @@ route add 10.5.9.0/26 via 192.0.2.9 proto 141`)
 		t.Errorf("after the end of the agent:\n%s", got)
 	}
 	must(t, c.Fake.Delete(t.Context(), invalid))
-	must(t, c.DeleteNetwork(t.Context(), "far"))
+	must(t, c.Delete(t.Context(), datastore.NetworkKind, "far"))
 	start()
 	await("another agent, without the block and the VXLAN network", strings.TrimSpace(own), routes)
 	await("VXLAN devices", "", func() string { return testutil.Exec(t, ns, "ip", "-o", "link", "show", "type", "vxlan") })

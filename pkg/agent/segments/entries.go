@@ -10,6 +10,7 @@ import (
 	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/pkg/agent/api"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
+	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
 	"github.com/underlay-cni/underlay/pkg/vxlan"
 )
 
@@ -168,10 +169,10 @@ func (t *Task) setStatus(c state.Cluster, vni int, s *segment) {
 		st.Reason = "the datastore has not been read yet"
 	}
 	for _, n := range c.Networks {
-		if n.VNI != vni {
+		if n.VNI() != vni {
 			continue
 		}
-		if st.Network = n.Name; n.Type != datastore.Segment {
+		if st.Network = n.Name; n.Spec.Type != v1alpha1.NetworkSegment {
 			st.Reason = fmt.Sprintf("network %q has this VNI, too; configure another one", n.Name)
 		}
 	}

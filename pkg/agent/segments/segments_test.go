@@ -36,8 +36,7 @@ func addNode(t testing.TB, c datastore.Client, id datastore.NodeID, vtep string)
 		t.Fatal(err)
 	}
 	v.Address = netip.MustParseAddr(address)
-	_, err := c.CreateNode(t.Context(), id, datastore.NodeSpec{Hostname: "h" + string(id[1:]), Segments: []datastore.VTEP{v}})
-	must(t, err)
+	must(t, c.SetNode(t.Context(), id, datastore.NodeSpec{Hostname: "h" + string(id[1:]), Segments: []datastore.VTEP{v}}))
 }
 
 // addBlocks claims addresses of the pool "pool", written "node address MAC", in this
@@ -47,7 +46,7 @@ func addBlocks(t testing.TB, c datastore.Client, blocks ...string) {
 	for _, b := range blocks {
 		f := strings.Fields(b)
 		a := netip.MustParseAddr(f[1])
-		_, err := c.CreateBlock(t.Context(), datastore.BlockSpec{Pool: "pool", CIDR: netip.PrefixFrom(a, a.BitLen()), Node: datastore.NodeID(f[0]), Owner: "c", InUse: true, MAC: "02:00:00:00:00:" + f[2]})
+		_, err := c.CreateBlock(t.Context(), datastore.BlockSpec{Pool: "pool", PoolName: "pool", CIDR: netip.PrefixFrom(a, a.BitLen()), Node: datastore.NodeID(f[0]), Owner: "c", InUse: true, MAC: "02:00:00:00:00:" + f[2]})
 		must(t, err)
 	}
 }

@@ -28,6 +28,8 @@ type Cluster struct {
 	Nodes    []datastore.Node
 	// OwnBlocks are the records of the blocks that this node holds; nil until they have been listed.
 	OwnBlocks []datastore.Block
+	// OwnState has the state of this node, if the datastore has one; nil until it has been read.
+	OwnState []datastore.NodeState
 	// SegmentBlocks has the blocks of the pools that this node's attachments in segments have their addresses from, by
 	// the UID of the pool. A pool is missing until they have been listed.
 	SegmentBlocks map[string][]datastore.Block
@@ -52,6 +54,7 @@ func (s *Store) followCluster(ctx context.Context) {
 	r := clusterReader{Store: s, cache: s.conf.Cache}
 	changed := r.cache.Subscribe()
 	r.cache.SelectBlocks("own", datastore.Selector{Node: s.conf.Node})
+	r.cache.SelectNodeStates("own", datastore.Selector{Name: string(s.conf.Node)})
 	var running sync.WaitGroup
 	defer running.Wait()
 	running.Go(func() { _ = r.cache.Run(ctx) })
@@ -82,9 +85,10 @@ func (r *clusterReader) read() Cluster {
 		return cmp.Or(cmp.Compare(a.Kind, b.Kind), cmp.Compare(a.Name, b.Name))
 	})
 	own, _ := r.cache.Blocks(datastore.Selector{Node: r.conf.Node})
+	state, _ := r.cache.NodeStates(datastore.Selector{Name: string(r.conf.Node)})
 	changed := update(&c.CacheStatus, status, clusterParts) | replace(&c.OwnBlocks, own, OwnBlocks) |
 		replace(&c.Pools, r.cache.Pools(), Pools) | replace(&c.Networks, r.cache.Networks(), Networks) |
-		replace(&c.Nodes, r.cache.Nodes(), Nodes)
+		replace(&c.Nodes, r.cache.Nodes(), Nodes) | replace(&c.OwnState, state, OwnState)
 	if blocks := r.blocksOf("segments", segmentPools(last.Ledger.Contents)); !maps.EqualFunc(c.SegmentBlocks, blocks, same) {
 		c.SegmentBlocks, changed = blocks, changed|SegmentBlocks
 	}
@@ -100,7 +104,11 @@ func (r *clusterReader) read() Cluster {
 
 // readTopology makes the Topology again if one of its inputs has changed.
 func (r *clusterReader) readTopology(c *Cluster) Part {
-	blocks := r.blocksOf("routing", routedPools(*c))
+	var uids []string
+	for _, p := range routedPools(*c) {
+		uids = append(uids, p.UID)
+	}
+	blocks := r.blocksOf("routing", uids)
 	if last := r.inputs; c.Topology != nil && maps.EqualFunc(r.routed, blocks, same) && same(last.Pools, c.Pools) &&
 		same(last.Networks, c.Networks) && same(last.Nodes, c.Nodes) && slices.Equal(last.Invalid, c.Invalid) {
 		return 0

@@ -58,6 +58,7 @@ const (
 	Networks      // Cluster.Networks
 	Nodes         // Cluster.Nodes
 	OwnBlocks     // Cluster.OwnBlocks
+	OwnState      // Cluster.OwnState
 	SegmentBlocks // Cluster.SegmentBlocks
 	Routed        // Cluster.Topology
 	Sources       // Cluster.VXLANSources
@@ -81,7 +82,7 @@ const (
 
 	ledgerParts  = Attachments | LedgerBlocks | NetworkStates | Pods | Drained
 	hostParts    = Interfaces | HostEnds
-	clusterParts = Pools | Networks | Nodes | OwnBlocks | SegmentBlocks | Routed | Sources
+	clusterParts = Pools | Networks | Nodes | OwnBlocks | OwnState | SegmentBlocks | Routed | Sources
 )
 
 // Has reports whether p has any of some parts.

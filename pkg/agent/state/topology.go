@@ -1,11 +1,11 @@
 package state
 
 import (
-	"fmt"
 	"net/netip"
 	"slices"
 
 	"github.com/underlay-cni/underlay/ipam/datastore"
+	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
 	"github.com/underlay-cni/underlay/pkg/vxlan"
 )
 
@@ -18,8 +18,14 @@ type Topology struct {
 	// WithServices are the networks whose pods reach Services by their node, without blocks.
 	WithServices []Network
 	Nodes        map[datastore.NodeID]datastore.Node
-	// Invalid objects. What they say may be in the kernel, so while there are any nothing is deleted there.
+	// Tunnels are the networks of type VXLAN that have a VNI, also those that are invalid or disabled: their devices may
+	// exist, so their packets have to be filtered.
+	Tunnels []datastore.Network
+	// Invalid are all objects that cannot be decoded.
 	Invalid []*datastore.InvalidObject
+	// Partial: routes may depend on an invalid object of which no valid version is known. What it says may be in the
+	// kernel, so nothing is deleted there.
+	Partial bool
 	// Incomplete: not all blocks have been listed yet.
 	Incomplete bool
 }
@@ -42,14 +48,21 @@ type Block struct {
 	Node datastore.NodeID
 }
 
-// routedPools returns the UIDs of the pools of routed networks.
-func routedPools(c Cluster) (uids []string) {
-	for _, p := range c.Pools {
-		if slices.ContainsFunc(c.Networks, func(n datastore.Network) bool { return n.IsRouted() && n.Pool == p.Name }) {
-			uids = append(uids, p.UID)
+// routedPools returns the pools of routed networks. Of an invalid one without a valid version, it has what can be decoded.
+func routedPools(c Cluster) []datastore.Pool {
+	pools := slices.Clone(c.Pools)
+	for _, o := range c.Invalid {
+		if o.Kind == datastore.PoolKind && !hasName(c.Pools, o.Name) {
+			pools = append(pools, o.AsPool())
 		}
 	}
-	return uids
+	return slices.DeleteFunc(pools, func(p datastore.Pool) bool {
+		return !slices.ContainsFunc(c.Networks, func(n datastore.Network) bool { return n.IsRouted() && n.Pool() == p.Name })
+	})
+}
+
+func hasName(pools []datastore.Pool, name string) bool {
+	return slices.ContainsFunc(pools, func(p datastore.Pool) bool { return p.Name == name })
 }
 
 // newTopology returns the topology as a node sees it. blocks are those of routedPools that have been listed.
@@ -58,43 +71,66 @@ func newTopology(c Cluster, self datastore.NodeID, blocks map[string][]datastore
 	for _, n := range c.Nodes {
 		s.Nodes[datastore.NodeID(n.Name)] = n
 	}
-	pools, networks := c.Pools, c.Networks
-	reasons := datastore.CheckNetworks(networks, pools)
-	for _, n := range networks {
-		if i := slices.IndexFunc(pools, func(p datastore.Pool) bool { return p.Name == n.Pool }); i >= 0 && len(n.Services) > 0 && reasons[n.Name] == "" {
-			out := Network{Network: n}
-			out.readSubnets(pools[i])
+	pools := slices.Clone(c.Pools)
+	for _, p := range routedPools(c) {
+		// An invalid pool with blocks was valid before, and containers have its addresses.
+		if held, listed := blocks[p.UID]; !hasName(pools, p.Name) && (len(held) > 0 || !listed) {
+			pools, s.Partial = append(pools, p), s.Partial || !p.IsRouted() || len(p.Subnets()) == 0
+		}
+	}
+	problems := datastore.CheckNetworks(c.Networks, pools)
+	for _, n := range c.Networks {
+		out := Network{Network: n, Reason: problems[n.Name].Message}
+		if i := slices.IndexFunc(pools, func(p datastore.Pool) bool { return p.Name == n.Pool() }); i >= 0 && out.Reason == "" {
+			out.PoolUID, out.Prefixes = pools[i].UID, pools[i].Subnets()
+		}
+		if out.PoolUID != "" && len(n.Services()) > 0 {
 			s.WithServices = append(s.WithServices, out)
 		}
-		if !n.IsRouted() {
-			continue
-		}
-		out := Network{Network: n, Reason: reasons[n.Name]}
-		if i := slices.IndexFunc(pools, func(p datastore.Pool) bool { return p.Name == n.Pool }); i >= 0 && out.Reason == "" {
-			out.readPool(blocks, pools[i])
+		if out.PoolUID != "" && n.IsRouted() {
+			out.readBlocks(blocks)
 			s.Incomplete = s.Incomplete || out.Blocks == nil
 		}
-		s.Networks = append(s.Networks, out)
+		if n.IsRouted() {
+			s.Networks = append(s.Networks, out)
+			s.addTunnel(n)
+		}
+	}
+	for _, o := range c.Invalid {
+		s.addInvalid(o, c.Networks, blocks)
 	}
 	return s
 }
 
-// readSubnets adds the subnets of the network's pool.
-func (n *Network) readSubnets(p datastore.Pool) {
-	loaded, err := p.IPAM()
-	if err != nil {
-		n.Reason = fmt.Sprintf("pool %q: %v", p.Name, err)
-		return
+func (s *Topology) addTunnel(n datastore.Network) {
+	if n.Spec.Type == v1alpha1.NetworkVXLAN && n.VNI() != 0 {
+		s.Tunnels = append(s.Tunnels, n)
 	}
-	n.PoolUID, n.Prefixes = p.UID, loaded.Subnets()
 }
 
-// readPool adds the subnets and blocks of the network's pool. Blocks stay nil until they have been listed.
-func (n *Network) readPool(byPool map[string][]datastore.Block, p datastore.Pool) {
-	if n.readSubnets(p); n.Reason != "" {
-		return
+// addInvalid sets Partial if routes may depend on an invalid node, block or network.
+func (s *Topology) addInvalid(o *datastore.InvalidObject, networks []datastore.Network, blocks map[string][]datastore.Block) {
+	switch o.Kind {
+	case datastore.NodeKind:
+		_, known := s.Nodes[datastore.NodeID(o.Name)]
+		s.Partial = s.Partial || !known
+	case datastore.BlockKind:
+		pool := o.Index().Pool
+		_, routed := blocks[pool]
+		s.Partial = s.Partial || routed || pool == ""
+	case datastore.NetworkKind:
+		n := o.AsNetwork()
+		unrouted := []v1alpha1.NetworkType{v1alpha1.NetworkMacvlan, v1alpha1.NetworkIPVlan, v1alpha1.NetworkSegment}
+		if !slices.ContainsFunc(networks, func(valid datastore.Network) bool { return valid.Name == n.Name }) {
+			s.Partial = s.Partial || !slices.Contains(unrouted, n.Spec.Type)
+			s.addTunnel(n)
+		}
 	}
-	blocks, listed := byPool[p.UID]
+}
+
+// readBlocks adds the blocks of the network's pool. Blocks stay nil until they have been listed.
+func (n *Network) readBlocks(byPool map[string][]datastore.Block) {
+	blocks, listed := byPool[n.PoolUID]
 	if !listed {
 		return
 	}
@@ -112,7 +148,7 @@ func (s *Topology) vxlanSources() map[netip.Addr][]netip.Addr {
 	out := make(map[netip.Addr][]netip.Addr)
 	for _, n := range s.Networks {
 		for _, b := range n.Blocks {
-			if n.Type == datastore.VXLAN {
+			if n.Spec.Type == v1alpha1.NetworkVXLAN {
 				out[vxlan.Gateway(b.CIDR)] = s.Nodes[b.Node].Addresses
 			}
 		}

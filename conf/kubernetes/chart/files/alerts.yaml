@@ -43,14 +43,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Containers on {{ $labels.instance }} got no address, because a cluster pool is full.
-          action: "`underlayctl pool list` shows which pool is full. Extend it with `underlayctl pool update`."
+          action: "`underlayctl pool list` shows which pool is full. Extend it with `underlayctl apply`."
       - alert: UnderlayPoolAlmostFull
         expr: min by (job, pool) (underlay_pool_free_addresses / underlay_pool_usable_addresses) < 0.1
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: Less than a tenth of the addresses of pool {{ $labels.pool }} is free. Blocks of several addresses count as used once a node has them.
-          action: Extend the pool with `underlayctl pool update`.
+          action: Extend the pool with `underlayctl apply`.
       - alert: UnderlayInvalidObjects
         expr: underlay_datastore_invalid_objects > 0
         for: 10m

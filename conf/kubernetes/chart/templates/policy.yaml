@@ -35,14 +35,19 @@ spec:
 {{- $namespace := .Release.Namespace }}
 {{- /* A block of the node, or one that is reserved and belongs to no node. Of another node's block, an agent may only request the release. */}}
 {{- $own := "(oldObject == null || oldObject.spec.?node.orValue('') in ['', variables.node]) && (object == null || object.spec.?node.orValue('') in ['', variables.node])" }}
-{{- $request := "variables.sameMetadata && ['poolUID', 'cidr', 'node', 'ledger', 'owner', 'inUse', 'mac', 'reservedAt'].all(k, object.spec[?k] == oldObject.spec[?k])" }}
+{{- $request := "variables.sameMetadata && ['pool', 'poolUID', 'cidr', 'node', 'ledger', 'owner', 'inUse', 'mac', 'reservedAt'].all(k, object.spec[?k] == oldObject.spec[?k])" }}
 {{- include "underlay.policy" (dict "name" "underlay-blocks" "namespace" $namespace "group" "underlay-cni.github.io" "resources" (list "ipblocks")
     "expression" (printf "variables.node != '' && (%s || %s)" $own $request) "message" "an agent may change only the blocks of its own node") }}
+{{- /* Kubernetes deletes the objects of a node with their owner, unless they have a finalizer. */}}
+{{- $owned := "!has(object.metadata.finalizers) && has(object.metadata.ownerReferences) && object.metadata.ownerReferences.all(r, r.apiVersion == 'v1' && r.kind == 'Node' && r.name == variables.node)" }}
+{{- include "underlay.policy" (dict "name" "underlay-node-objects" "namespace" $namespace "group" "underlay-cni.github.io" "resources" (list "nodeendpoints" "nodestates" "nodestates/status")
+    "expression" (printf "object != null && object.metadata.name == variables.node && %s" $owned)
+    "message" "an agent may write only the NodeEndpoint and the NodeState of its own node, with that Node as their owner") }}
 {{- $sameButTaints := "[object.spec, oldObject.spec].all(s, s.all(k, k == 'taints' || object.spec[?k] == oldObject.spec[?k]))" }}
 {{- $noStartupTaint := "object.spec.?taints.orValue([]) == oldObject.spec.?taints.orValue([]).filter(t, t.key != 'underlay-cni.github.io/agent-not-ready')" }}
 {{- include "underlay.policy" (dict "name" "underlay-nodes" "namespace" $namespace "group" "" "resources" (list "nodes" "nodes/status")
-    "expression" (printf "variables.sameMetadata && object.metadata.name == variables.node && (object.spec == oldObject.spec || %s && %s)" $sameButTaints $noStartupTaint)
-    "message" "an agent may change only the annotations and the status of its own Node, and remove its startup taint; if a mutating policy changes the labels of Nodes, exclude the agents from it") }}
+    "expression" (printf "variables.sameMetadata && object.metadata.?annotations == oldObject.metadata.?annotations && object.metadata.name == variables.node && (object.spec == oldObject.spec || %s && %s)" $sameButTaints $noStartupTaint)
+    "message" "an agent may change only the status of its own Node, and remove its startup taint; if a mutating policy changes the metadata of Nodes, exclude the agents from it") }}
 {{- include "underlay.policy" (dict "name" "underlay-leases" "namespace" $namespace "group" "coordination.k8s.io" "resources" (list "leases")
     "expression" "request.name == 'node.' + variables.node" "message" "an agent may change only the Lease of its own node") }}
 {{- include "underlay.policy" (dict "name" "underlay-pods" "namespace" $namespace "group" "" "resources" (list "pods/status")

@@ -18,6 +18,13 @@ rules:
   - apiGroups: [underlay-cni.github.io]
     resources: [ipblocks]
     verbs: [get, list, watch, create, update, delete]
+  # Kubernetes deletes these with the Node.
+  - apiGroups: [underlay-cni.github.io]
+    resources: [nodeendpoints, nodestates]
+    verbs: [get, list, watch, create, update]
+  - apiGroups: [underlay-cni.github.io]
+    resources: [nodestates/status]
+    verbs: [update]
   # The secondary networks of pods, and the pools that pods choose.
   - apiGroups: [""]
     resources: [pods, namespaces]
@@ -31,8 +38,8 @@ rules:
   - apiGroups: [events.k8s.io]
     resources: [events]
     verbs: [create]
-  # An annotation of each Node has the addresses of its agent, which removes the startup taint, and sets the condition
-  # NetworkUnavailable.
+  # An agent watches its own Node, removes the startup taint, and sets the condition NetworkUnavailable. A role cannot
+  # name the Node of a token.
   - apiGroups: [""]
     resources: [nodes, nodes/status]
     verbs: [get, list, watch, update]
@@ -98,7 +105,7 @@ metadata:
   name: underlay-controller
 rules:
   - apiGroups: [underlay-cni.github.io]
-    resources: [ippools, networks, ipblocks]
+    resources: [ippools, networks, ipblocks, nodeendpoints, nodestates]
     verbs: [get, list, watch, update, delete]
   - apiGroups: [underlay-cni.github.io]
     resources: [ippools/status, networks/status]
@@ -132,7 +139,7 @@ metadata:
     rbac.authorization.k8s.io/aggregate-to-admin: "true"
 rules:
   - apiGroups: [underlay-cni.github.io]
-    resources: [ippools, networks, ipblocks, bgpconfigurations]
+    resources: [ippools, networks, ipblocks, nodeendpoints, nodestates, bgpconfigurations]
     verbs: [get, list, watch]
   - apiGroups: [k8s.cni.cncf.io]
     resources: [network-attachment-definitions, multi-networkpolicies]

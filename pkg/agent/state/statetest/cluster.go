@@ -21,39 +21,29 @@ func NewCluster(t testing.TB) *Cluster {
 	t.Helper()
 	b := datastoretest.NewFake()
 	c := &Cluster{t, datastore.Client{Backend: b}, b, make(map[string]string)}
-	for _, text := range []string{
-		`{"name":"pods","mode":"routed","ranges":[[{"subnet":"10.5.0.0/16"}]]}`, `{"name":"far","mode":"routed","ranges":[[{"subnet":"10.6.0.0/16"}]]}`,
-		`{"name":"flat","mode":"flat","ranges":[[{"subnet":"10.7.0.0/16"}]]}`,
+	for _, p := range [][2]string{
+		{"pods", "mode: Routed, ipv4: {ranges: [{subnet: 10.5.0.0/16}]}"},
+		{"far", "mode: Routed, ipv4: {ranges: [{subnet: 10.6.0.0/16}]}"},
+		{"flat", "ipv4: {ranges: [{subnet: 10.7.0.0/16}]}"},
 	} {
-		p, err := datastore.LoadPool([]byte(text))
-		must(t, err)
-		p, err = c.CreatePool(t.Context(), p)
-		must(t, err)
-		c.pools[p.Name] = p.UID
+		c.pools[p[0]] = datastoretest.PutPool(t, c.Client, p[0], p[1]).UID
 	}
-	c.addNetwork("pods", datastore.NetworkSpec{Pool: "pods", Type: datastore.HostGW})
-	c.addNetwork("far", datastore.NetworkSpec{Pool: "far", Type: datastore.VXLAN, VNI: 7})
-	c.addNetwork("seg", datastore.NetworkSpec{Pool: "flat", Type: datastore.Segment, VNI: 8})
+	datastoretest.PutNetwork(t, c.Client, "pods", "type: HostGW, ipam: {pool: pods}")
+	datastoretest.PutNetwork(t, c.Client, "far", "type: VXLAN, ipam: {pool: far}, vxlan: {vni: 7}")
+	datastoretest.PutNetwork(t, c.Client, "seg", "type: Segment, ipam: {pool: flat}, segment: {vni: 8}")
 	return c
-}
-
-func (c *Cluster) addNetwork(name string, s datastore.NetworkSpec) {
-	c.Helper()
-	_, err := c.CreateNetwork(c.Context(), datastore.Network{Meta: datastore.Meta{Name: name}, NetworkSpec: s})
-	must(c, err)
 }
 
 // AddNode adds the record of a node.
 func (c *Cluster) AddNode(id datastore.NodeID, address string) {
 	c.Helper()
-	_, err := c.CreateNode(c.Context(), id, datastore.NodeSpec{Hostname: string(id), Addresses: []netip.Addr{netip.MustParseAddr(address)}})
-	must(c, err)
+	must(c, c.SetNode(c.Context(), id, datastore.NodeSpec{Hostname: string(id), Addresses: []netip.Addr{netip.MustParseAddr(address)}}))
 }
 
 // Claim gives a node a block of a pool.
 func (c *Cluster) Claim(pool, cidr string, node datastore.NodeID) datastore.Block {
 	c.Helper()
-	b, err := c.CreateBlock(c.Context(), datastore.BlockSpec{Pool: c.pools[pool], CIDR: netip.MustParsePrefix(cidr), Node: node})
+	b, err := c.CreateBlock(c.Context(), datastore.BlockSpec{Pool: c.pools[pool], PoolName: pool, CIDR: netip.MustParsePrefix(cidr), Node: node})
 	must(c, err)
 	return b
 }

@@ -1,0 +1,116 @@
+package e2etest
+
+import (
+	"context"
+	"crypto/tls"
+	"fmt"
+	"io"
+	"log"
+	"net"
+	"net/http"
+	"net/http/httputil"
+	"net/url"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/underlay-cni/underlay/e2e/binaries"
+	"github.com/underlay-cni/underlay/pkg/testutil"
+)
+
+// NewKubernetesCluster is NewCluster with the API of Kubernetes as datastore. The first host runs the API server and
+// the controller.
+func NewKubernetesCluster(t *testing.T, hosts int) (*Cluster, *testutil.APIServer) {
+	t.Helper()
+	bin, dir := t.TempDir(), t.TempDir()
+	if err := testutil.BuildAPIServer(t.Context(), bin); err != nil {
+		t.Fatal(err)
+	}
+	root, err := binaries.Root()
+	if err != nil {
+		t.Fatal(err)
+	}
+	testutil.NewCA(t, dir, "ca").Issue(t, "client", testutil.APIServerAdmins)
+	var api *testutil.APIServer
+	var kubeconfig string
+	c := NewCluster(t, hosts, func(m *Node) {
+		if api == nil {
+			api = testutil.NewAPIServer(t, testutil.APIServerConfig{Bin: bin, Dir: dir, IP: "192.0.2.1", CRDs: filepath.Join(root, "conf", "kubernetes", "crds", "underlay.yaml"),
+				Start: func(cmd *exec.Cmd) error { return m.Do(cmd.Start) }})
+			kubeconfig = serveNodes(t, m, dir)
+		}
+		node := fmt.Sprintf(`{"apiVersion": "underlay-test.github.io/v1", "kind": "Node", "metadata": {"name": %q}}`, m.Name)
+		if _, err := api.Request("POST", testutil.APIServerNodesPath, node); err != nil {
+			t.Fatal(err)
+		}
+		m.Configure(Keys{"datastore": Keys{"kubernetes": Keys{"kubeconfig": kubeconfig}}})
+	})
+	startController(t, c.Nodes[0])
+	return c, api
+}
+
+// startController starts the controller on a host. It ends with the test.
+func startController(t *testing.T, m *Node) {
+	t.Helper()
+	controller := exec.Command(filepath.Join(Ours, "underlayd"), "--controller", "--config", m.ConfFile)
+	controller.Env, controller.Stderr = append(os.Environ(), m.DirEnv()...), m.Log
+	if err := m.Do(controller.Start); err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() {
+		_ = controller.Process.Signal(syscall.SIGTERM)
+		_ = controller.Wait()
+	})
+}
+
+// serveNodes serves the API on the host, with Nodes under their usual path: the test API
+// server only supports custom resources. It returns a kubeconfig.
+func serveNodes(t *testing.T, m *Node, dir string) string {
+	t.Helper()
+	client, err := tls.LoadX509KeyPair(filepath.Join(dir, "client.pem"), filepath.Join(dir, "client.key"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	proxy := &httputil.ReverseProxy{
+		Rewrite: func(r *httputil.ProxyRequest) {
+			r.SetURL(&url.URL{Scheme: "https", Host: "192.0.2.1:6443"})
+			if rest, ok := strings.CutPrefix(r.Out.URL.Path, "/api/v1/nodes"); ok {
+				r.Out.URL.Path = testutil.APIServerNodesPath + rest
+			}
+		},
+		Transport: &http.Transport{
+			TLSClientConfig: &tls.Config{Certificates: []tls.Certificate{client}, InsecureSkipVerify: true},
+			DialContext: func(ctx context.Context, network, address string) (conn net.Conn, err error) {
+				err = m.Do(func() error {
+					conn, err = (&net.Dialer{}).DialContext(ctx, network, address)
+					return err
+				})
+				return conn, err
+			},
+		},
+		FlushInterval: -1, // watches need unbuffered responses
+		ErrorHandler:  func(http.ResponseWriter, *http.Request, error) { panic(http.ErrAbortHandler) },
+		ErrorLog:      log.New(io.Discard, "", 0),
+	}
+	var l net.Listener
+	err = m.Do(func() error {
+		l, err = net.Listen("tcp", "192.0.2.1:8080")
+		return err
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	server := &http.Server{Handler: proxy}
+	go server.Serve(l)
+	t.Cleanup(func() { server.Close() })
+	file := filepath.Join(dir, "kubeconfig-nodes")
+	const text = `{apiVersion: v1, kind: Config, current-context: a, clusters: [{name: a, cluster: {server: "http://192.0.2.1:8080"}}],
+		contexts: [{name: a, context: {cluster: a}}]}`
+	if err := os.WriteFile(file, []byte(text), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	return file
+}

@@ -1,0 +1,86 @@
+package v1alpha1
+
+import metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+
+// PoolLabel of an IPBlock has the name of its pool.
+const PoolLabel = Group + "/pool"
+
+// IPBlock is a part of an IPPool that one node holds: by default one address of a Flat pool. Its name consists of the name
+// of the pool and the address, so that two nodes cannot create the same block. Agents write these objects. After a change
+// by hand, two containers may get the same address.
+//
+// +kubebuilder:object:root=true
+// +kubebuilder:resource:scope=Cluster,shortName=ipb,categories=underlay
+// +kubebuilder:metadata:annotations={"helm.sh/resource-policy=keep","argocd.argoproj.io/sync-options=Prune=false"}
+// +kubebuilder:selectablefield:JSONPath=`.spec.poolUID`
+// +kubebuilder:selectablefield:JSONPath=`.spec.node`
+// +kubebuilder:selectablefield:JSONPath=`.spec.owner`
+// +kubebuilder:printcolumn:name=Pool,type=string,JSONPath=`.spec.pool`
+// +kubebuilder:printcolumn:name=CIDR,type=string,JSONPath=`.spec.cidr`
+// +kubebuilder:printcolumn:name=Node,type=string,JSONPath=`.spec.node`
+// +kubebuilder:printcolumn:name=In use,type=boolean,JSONPath=`.spec.inUse`
+// +kubebuilder:printcolumn:name=Owner,type=string,JSONPath=`.spec.owner`
+// +kubebuilder:printcolumn:name=MAC,type=string,JSONPath=`.spec.mac`,priority=1
+// +kubebuilder:printcolumn:name=Age,type=date,JSONPath=`.metadata.creationTimestamp`
+type IPBlock struct {
+	metav1.TypeMeta `json:",inline"`
+	// +optional
+	metav1.ObjectMeta `json:"metadata,omitzero"`
+
+	Spec IPBlockSpec `json:"spec"`
+}
+
+// IPBlockList is a list of blocks.
+//
+// +kubebuilder:object:root=true
+type IPBlockList struct {
+	metav1.TypeMeta `json:",inline"`
+	metav1.ListMeta `json:"metadata,omitzero"`
+	Items           []IPBlock `json:"items"`
+}
+
+// IPBlockSpec says who has a block.
+//
+// +kubebuilder:validation:XValidation:rule="has(self.node) || has(self.owner)",fieldPath=".node",reason=FieldValueRequired,message="a block has a node, or is reserved for an owner"
+type IPBlockSpec struct {
+	// Pool is the name of the IPPool.
+	Pool Name `json:"pool"`
+
+	// PoolUID tells the pool from an earlier one of that name.
+	// +kubebuilder:validation:MinLength=1
+	PoolUID string `json:"poolUID"`
+
+	// CIDR has the addresses of the block.
+	CIDR CIDR `json:"cidr"`
+
+	// Node that holds the block. A block without one is reserved for its owner.
+	// +optional
+	Node string `json:"node,omitempty"`
+
+	// Ledger is the ID of the node's ledger that claimed the block. After a boot, the node's new ledger adopts the block
+	// before it allocates from it.
+	// +optional
+	Ledger string `json:"ledger,omitempty"`
+
+	// Owner is the pod (namespace/name) or container that uses the address, had it last, or for which it is reserved. Only
+	// a block of one address has one.
+	// +optional
+	Owner string `json:"owner,omitempty"`
+
+	// InUse is true if a container uses an address of the block, or one is quarantined.
+	// +optional
+	InUse bool `json:"inUse,omitempty"`
+
+	// MAC of the interface that uses the address. Only a block of one address has one.
+	// +optional
+	MAC MAC `json:"mac,omitempty"`
+
+	// ReservedAt is when the block was reserved for its owner.
+	// +optional
+	ReservedAt *metav1.MicroTime `json:"reservedAt,omitempty"`
+
+	// ReleaseRequestedAt is when the node was asked to release the block, because it was removed, or does not use the
+	// address. A node that uses the block clears the field.
+	// +optional
+	ReleaseRequestedAt *metav1.MicroTime `json:"releaseRequestedAt,omitempty"`
+}

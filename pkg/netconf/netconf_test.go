@@ -1,0 +1,116 @@
+package netconf
+
+import (
+	"bytes"
+	"reflect"
+	"slices"
+	"testing"
+
+	"github.com/google/go-cmp/cmp"
+	"sigs.k8s.io/yaml"
+
+	"github.com/underlay-cni/underlay/ipam/datastore"
+	"github.com/underlay-cni/underlay/ipam/datastore/datastoretest"
+)
+
+// TestConfiguration: the plugins of each type. Pods can limit their bandwidth, CRI-O sends no GC, and hostPort works on
+// the primary network.
+func TestConfiguration(t *testing.T) {
+	t.Parallel()
+	const (
+		link   = "capabilities: {ips: true, mac: true, bandwidth: true}, "
+		routed = "type: underlay-hostgw, capabilities: {bandwidth: true}, "
+		ipam   = "ipam: {type: underlay, pool: p, poolAnnotation: true}"
+		except = "allowedAddresses: [192.0.2.250/32], allowedMACs: ['52:54:00:00:00:00/24'], allowedEtherTypes: ['0x88cc']"
+	)
+	for _, tt := range []struct{ name, spec, plugins string }{
+		{"macvlan without addresses", "type: Macvlan, macvlan: {parent: eth1, mode: VEPA}",
+			"{type: underlay-macvlan, " + link + "master: eth1, mode: vepa}"},
+		{"macvlan with its node", "type: Macvlan, ipam: {pool: p}, macvlan: {parent: eth1, vlan: 7, hostAccess: true, services: [10.96.0.0/16], acceptRA: true}",
+			"{type: underlay-macvlan, " + link + "master: eth1, vlan: 7, hostAccess: true, services: [10.96.0.0/16], acceptRA: true, " + ipam + "}"},
+		{"macvlan source", "type: Macvlan, macvlan: {mode: Source, sourceMACs: ['02:00:00:00:00:01'], bcQueueLen: 9}",
+			"{type: underlay-macvlan, " + link + "mode: source, sourceMACs: ['02:00:00:00:00:01'], bcqueuelen: 9}"},
+		{"macvlan passthru", "type: Macvlan, macvlan: {mode: Passthru, noPromisc: true}",
+			"{type: underlay-macvlan, " + link + "mode: passthru, nopromisc: true}"},
+		{"guard", "type: Macvlan, guard: {" + except + "}", "{type: underlay-macvlan, " + link + "guard: true, " + except + "}"},
+		{"common settings", "type: Macvlan, mtu: 1400, macPrefix: '02:42', conflictDetection: Thorough, dns: {domain: example.org}",
+			"{type: underlay-macvlan, " + link + "mtu: 1400, macPrefix: '02:42', conflictDetection: thorough, dns: {domain: example.org}}"},
+		{"ipvlan", "type: IPVlan, ipam: {pool: p}, conflictDetection: Disabled, ipvlan: {parent: eth1, mode: L3S, flag: Private}",
+			"{type: underlay-ipvlan, " + link + "master: eth1, mode: l3s, flag: private, conflictDetection: 'off', " + ipam + "}"},
+		{"hostgw", "type: HostGW, ipam: {pool: p}, guard: {}", "{" + routed + "ipMasq: true, guard: true, " + ipam + "}"},
+		{"hostgw with a bridge", "type: HostGW, ipam: {pool: p}, hostgw: {ipMasq: false, bridge: br0}", "{" + routed + "bridge: br0, " + ipam + "}"},
+		{"vxlan", "type: VXLAN, ipam: {pool: p}, mtu: 1400",
+			"{" + routed + "ipMasq: true, mtu: 1400, " + ipam + "}, {type: underlay-vxlan, mode: routed, mtu: 1400}"},
+		{"segment", "type: Segment, mtu: 1400, segment: {vni: 7, parent: eth1, vlan: 9}, guard: {" + except + "}",
+			"{type: underlay-vxlan, mode: segment, vni: 7, port: 8472, master: eth1, vlan: 9, mtu: 1400}, {type: underlay-macvlan, " + link + "guard: true, " + except + "}"},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			t.Parallel()
+			check := func(conf []byte, plugins string) {
+				t.Helper()
+				var got, want any
+				if err := yaml.Unmarshal([]byte("{cniVersion: 1.0.0, name: lan, disableGC: true, plugins: ["+plugins+"]}"), &want); err != nil {
+					t.Fatal(err)
+				}
+				if err := yaml.Unmarshal(conf, &got); err != nil {
+					t.Fatal(err)
+				}
+				if diff := cmp.Diff(want, got); diff != "" {
+					t.Errorf("(-want +got):\n%s", diff)
+				}
+			}
+			n := datastoretest.Network("lan", tt.spec)
+			check(Secondary(n), tt.plugins)
+			check(Primary(n), tt.plugins+", {type: underlay-portmap, capabilities: {portMappings: true}}")
+		})
+	}
+}
+
+// TestEveryField: each field of the specification changes the configuration, unless only the agent needs it.
+func TestEveryField(t *testing.T) {
+	t.Parallel()
+	ofAgent := []string{"Tenant", "NamespaceSelector", "HostGW.ViaRouters", "VXLAN.Tunnel", "VXLAN.DirectRouting"}
+	members := []string{"Macvlan", "IPVlan", "HostGW", "VXLAN", "Segment"}
+	for _, member := range members {
+		n := datastoretest.Network("lan", "type: "+member)
+		spec := reflect.ValueOf(&n.Spec).Elem()
+		for _, f := range reflect.VisibleFields(spec.Type()) {
+			if f.Name == member || f.Name != "Type" && !slices.Contains(members, f.Name) {
+				checkField(t, &n, f.Name, spec.FieldByIndex(f.Index), ofAgent)
+			}
+		}
+	}
+}
+
+// checkField sets a field of n, or each field below it, and reports those that leave the configuration as it was.
+func checkField(t *testing.T, n *datastore.Network, path string, v reflect.Value, except []string) {
+	t.Helper()
+	if slices.Contains(except, path) {
+		return
+	}
+	before := Secondary(*n)
+	switch v.Kind() {
+	case reflect.Struct:
+		for i := range v.NumField() {
+			checkField(t, n, path+"."+v.Type().Field(i).Name, v.Field(i), except)
+		}
+		return
+	case reflect.Pointer:
+		v.Set(reflect.New(v.Type().Elem()))
+		if v.Elem().Kind() == reflect.Struct {
+			checkField(t, n, path, v.Elem(), except)
+			return
+		}
+	case reflect.Slice:
+		v.Set(reflect.MakeSlice(v.Type(), 1, 1))
+	case reflect.String:
+		v.SetString("x")
+	case reflect.Bool:
+		v.SetBool(true)
+	default:
+		v.SetInt(1)
+	}
+	if bytes.Equal(before, Secondary(*n)) {
+		t.Errorf("type %s: %s does not reach the configuration", n.Spec.Type, path)
+	}
+}
