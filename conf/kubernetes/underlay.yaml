@@ -854,8 +854,8 @@ spec:
               rule: has(self.ipv4) || has(self.ipv6)
             - fieldPath: .tenant
               message: cannot be changed; create another pool
-              rule: '(has(self.tenant) ? self.tenant : '''') == (has(oldSelf.tenant)
-                ? oldSelf.tenant : '''')'
+              rule: 'has(self.tenant) ? has(oldSelf.tenant) && self.tenant == oldSelf.tenant
+                : !has(oldSelf.tenant)'
             - fieldPath: .blockSize
               message: cannot be changed; create another pool
               rule: self.?blockSize.?ipv4.orValue(0) == oldSelf.?blockSize.?ipv4.orValue(0)
@@ -1492,8 +1492,9 @@ spec:
             - fieldPath: .guard
               message: needs the mode Bridge, Private or VEPA of macvlan, or L2 of
                 ipvlan
-              rule: '!has(self.guard) || !(self.?macvlan.?mode.orValue('''') in [''Passthru'',
-                ''Source'']) && self.?ipvlan.?mode.orValue(''L2'') == ''L2'''
+              rule: '!has(self.guard) || !(self.?macvlan.?mode.orValue(''Bridge'')
+                in [''Passthru'', ''Source'']) && self.?ipvlan.?mode.orValue(''L2'')
+                == ''L2'''
             - fieldPath: .guard.allowedMACs
               message: needs type Macvlan or Segment
               rule: '!self.?guard.?allowedMACs.hasValue() || self.type in [''Macvlan'',
@@ -1524,8 +1525,8 @@ spec:
             description: NetworkStatus is written by the controller.
             properties:
               conditions:
-                description: Conditions has the type Ready, which is True if pods
-                  can use the network.
+                description: Conditions has the type Ready, which is True if a pod
+                  would start on one node at least.
                 items:
                   description: Condition contains details for one aspect of the current
                     state of this API Resource.
@@ -1585,6 +1586,42 @@ spec:
                 x-kubernetes-list-map-keys:
                 - type
                 x-kubernetes-list-type: map
+              nodes:
+                description: Nodes is the number of nodes that the network selects.
+                format: int32
+                type: integer
+              notReadyNodes:
+                description: NotReadyNodes names the first 20 others. Their NodeState
+                  objects say the same for all.
+                items:
+                  description: NotReadyNode is a node on which no pod of a network
+                    would start.
+                  properties:
+                    message:
+                      description: Message says why, and what to do.
+                      type: string
+                    name:
+                      description: Name of the node.
+                      type: string
+                  required:
+                  - message
+                  - name
+                  type: object
+                maxItems: 20
+                type: array
+                x-kubernetes-list-map-keys:
+                - name
+                x-kubernetes-list-type: map
+              outdatedPods:
+                description: |-
+                  OutdatedPods is the number of pods that were attached with settings which the network no longer has. They get the
+                  new ones when they are created again.
+                format: int32
+                type: integer
+              readyNodes:
+                description: ReadyNodes is on how many of them a pod would start.
+                format: int32
+                type: integer
               vni:
                 description: VNI in use. The network keeps it if a later specification
                   has none.
@@ -1782,66 +1819,42 @@ spec:
           status:
             description: NodeStateStatus is written by the agent of the node.
             properties:
-              conditions:
-                description: Conditions of the node.
+              networks:
+                description: Networks says for each network that selects the node
+                  whether a pod would start on it.
                 items:
-                  description: Condition contains details for one aspect of the current
-                    state of this API Resource.
+                  description: NodeNetwork is the state of a network on one node.
                   properties:
-                    lastTransitionTime:
-                      description: |-
-                        lastTransitionTime is the last time the condition transitioned from one status to another.
-                        This should be when the underlying condition changed.  If that is not known, then using the time when the API field changed is acceptable.
-                      format: date-time
-                      type: string
                     message:
-                      description: |-
-                        message is a human readable message indicating details about the transition.
-                        This may be an empty string.
-                      maxLength: 32768
+                      description: Message says why not, and what to do.
+                      type: string
+                    name:
+                      description: Name of the Network.
+                      maxLength: 63
+                      pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
                       type: string
                     observedGeneration:
-                      description: |-
-                        observedGeneration represents the .metadata.generation that the condition was set based upon.
-                        For instance, if .metadata.generation is currently 12, but the .status.conditions[x].observedGeneration is 9, the condition is out of date
-                        with respect to the current state of the instance.
+                      description: ObservedGeneration is the metadata.generation of
+                        the Network that this state is about.
                       format: int64
-                      minimum: 0
                       type: integer
-                    reason:
+                    outdatedPods:
                       description: |-
-                        reason contains a programmatic identifier indicating the reason for the condition's last transition.
-                        Producers of specific condition types may define expected values and meanings for this field,
-                        and whether the values are considered a guaranteed API.
-                        The value should be a CamelCase string.
-                        This field may not be empty.
-                      maxLength: 1024
-                      minLength: 1
-                      pattern: ^[A-Za-z]([A-Za-z0-9_,:]*[A-Za-z0-9_])?$
-                      type: string
-                    status:
-                      description: status of the condition, one of True, False, Unknown.
-                      enum:
-                      - "True"
-                      - "False"
-                      - Unknown
-                      type: string
-                    type:
-                      description: type of condition in CamelCase or in foo.example.com/CamelCase.
-                      maxLength: 316
-                      pattern: ^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*/)?(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])$
-                      type: string
+                        OutdatedPods is the number of pods that were attached with settings which the network no longer has, and which
+                        cannot change in a running pod.
+                      format: int32
+                      type: integer
+                    ready:
+                      description: Ready is true if a pod would start on this node.
+                      type: boolean
                   required:
-                  - lastTransitionTime
-                  - message
-                  - reason
-                  - status
-                  - type
+                  - name
+                  - observedGeneration
+                  - ready
                   type: object
-                maxItems: 8
                 type: array
                 x-kubernetes-list-map-keys:
-                - type
+                - name
                 x-kubernetes-list-type: map
             type: object
         required:

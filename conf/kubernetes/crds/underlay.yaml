@@ -828,8 +828,8 @@ spec:
               rule: has(self.ipv4) || has(self.ipv6)
             - fieldPath: .tenant
               message: cannot be changed; create another pool
-              rule: '(has(self.tenant) ? self.tenant : ”) == (has(oldSelf.tenant)
-                ? oldSelf.tenant : ”)'
+              rule: 'has(self.tenant) ? has(oldSelf.tenant) && self.tenant == oldSelf.tenant
+                : !has(oldSelf.tenant)'
             - fieldPath: .blockSize
               message: cannot be changed; create another pool
               rule: self.?blockSize.?ipv4.orValue(0) == oldSelf.?blockSize.?ipv4.orValue(0)
@@ -1465,8 +1465,9 @@ spec:
             - fieldPath: .guard
               message: needs the mode Bridge, Private or VEPA of macvlan, or L2 of
                 ipvlan
-              rule: '!has(self.guard) || !(self.?macvlan.?mode.orValue(”) in [''Passthru'',
-                ''Source'']) && self.?ipvlan.?mode.orValue(''L2'') == ''L2'''
+              rule: '!has(self.guard) || !(self.?macvlan.?mode.orValue(''Bridge'')
+                in [''Passthru'', ''Source'']) && self.?ipvlan.?mode.orValue(''L2'')
+                == ''L2'''
             - fieldPath: .guard.allowedMACs
               message: needs type Macvlan or Segment
               rule: '!self.?guard.?allowedMACs.hasValue() || self.type in [''Macvlan'',

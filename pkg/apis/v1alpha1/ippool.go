@@ -42,7 +42,7 @@ type IPPoolList struct {
 // IPPoolSpec says which addresses a pool has, and how they are allocated.
 //
 // +kubebuilder:validation:XValidation:rule="has(self.ipv4) || has(self.ipv6)",fieldPath=".ipv4",reason=FieldValueRequired,message="a pool needs ipv4, ipv6 or both"
-// +kubebuilder:validation:XValidation:rule="(has(self.tenant) ? self.tenant : ”) == (has(oldSelf.tenant) ? oldSelf.tenant : ”)",fieldPath=".tenant",message="cannot be changed; create another pool"
+// +kubebuilder:validation:XValidation:rule="has(self.tenant) ? has(oldSelf.tenant) && self.tenant == oldSelf.tenant : !has(oldSelf.tenant)",fieldPath=".tenant",message="cannot be changed; create another pool"
 // +kubebuilder:validation:XValidation:rule="self.?blockSize.?ipv4.orValue(0) == oldSelf.?blockSize.?ipv4.orValue(0) && self.?blockSize.?ipv6.orValue(0) == oldSelf.?blockSize.?ipv6.orValue(0)",fieldPath=".blockSize",message="cannot be changed; create another pool"
 // +kubebuilder:validation:XValidation:rule="self.mode != 'Routed' || self.?blockSize.?ipv4.orValue(0) <= 30 && self.?blockSize.?ipv6.orValue(0) <= 126",fieldPath=".blockSize",message="a block of a Routed pool needs room for a gateway: at most 30 for ipv4, and 126 for ipv6"
 // +kubebuilder:validation:XValidation:rule="self.mode != 'Routed' || !has(self.ipv4) || self.ipv4.ranges.all(r, !has(r.gateway))",fieldPath=".ipv4.ranges",message="each block of a Routed pool has a gateway of its own; remove gateway"
