@@ -65,3 +65,24 @@ func TestGuardBridge(t *testing.T) {
 		t.Error("a container that accepts no connections receives a fragment")
 	}
 }
+
+// TestGuardNewParent: containers stay connected, with and without VLAN, when their parent is created anew.
+func TestGuardNewParent(t *testing.T) {
+	t.Parallel()
+	g := newGuardedHost(t, nil)
+	create := func() { e2etest.IP(t, g.Namespace, "link add up0 up type veth peer name up1", "link set up1 up") }
+	attach := func(name, master string, vlan int) *e2etest.Attachment {
+		return e2etest.Attach(t, g.Host, name, e2etest.Conf(t, g.Host, e2etest.Keys{"guard": true, "master": master, "vlan": vlan}))
+	}
+	create()
+	pairs := [][2]*e2etest.Attachment{{attach("a", "up0", 0), attach("b", "up1", 0)}, {attach("c", "up0", 7), attach("d", "up1", 7)}}
+	e2etest.IP(t, g.Namespace, "link del up0")
+	create()
+	for _, p := range pairs {
+		e2etest.Eventually(t, p[0].ID+" reaches "+p[1].ID, func() bool {
+			_, err := p[0].Exec(t.Context(), "ping", "-n", "-q", "-c", "1", "-w", "1", p[1].Addrs[0].String())
+			return err == nil
+		})
+		e2etest.Eventually(t, "CHECK succeeds", func() bool { return p[0].CNI.Check(t.Context(), p[0].Conf, p[0].Runtime) == nil })
+	}
+}

@@ -6,6 +6,7 @@
 //     containers with hostAccess.
 //   - Containers with hostAccess have routes and neighbours for the host's addresses, which are updated when these addresses change.
 //   - Host ends become ports of a bridge again that was created anew, and an uplink that was created anew forwards again.
+//   - A parent that was created anew gets the VLAN sub-interfaces again that its guarded containers need.
 //   - Routes of others to containers are left alone.
 package hostaccess
 
@@ -29,6 +30,7 @@ import (
 	"github.com/underlay-cni/underlay/ipam/ledger"
 	"github.com/underlay-cni/underlay/pkg/agent/event"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
+	"github.com/underlay-cni/underlay/pkg/fileutil"
 	"github.com/underlay-cni/underlay/pkg/link"
 	"github.com/underlay-cni/underlay/pkg/nftables"
 	"github.com/underlay-cni/underlay/pkg/rtnl"
@@ -108,6 +110,9 @@ func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status,
 			shims[ipam.SharedResources{Parent: a.Shared.Parent, VLAN: a.Shared.VLAN}] = true
 		}
 		veth, exists := now.Host.HostEnd(a.Attachment)
+		if exists && a.Shared.Guard && a.Shared.VLAN != 0 { // without a parent, the host end is down
+			errs = append(errs, t.restoreVLAN(ctx, now.Host, a))
+		}
 		if !exists || !veth.Up {
 			continue
 		}
@@ -183,6 +188,26 @@ func (t *Task) restorePort(h *rtnl.Handle, veth, bridge rtnl.Link) error {
 		t.log.Info("restored a port of a bridge", "bridge", bridge.Name, "interface", veth.Name)
 	}
 	return ignoreGone(err)
+}
+
+// restoreVLAN creates the VLAN sub-interface of a guarded container again, which the kernel has deleted with its parent.
+func (t *Task) restoreVLAN(ctx context.Context, host state.Host, a ipam.AttachmentRecord) error {
+	parent, hasParent := host.LinkByName(a.Shared.Parent)
+	if _, exists := host.LinkByName(link.VLANName(a.Shared.Parent, a.Shared.VLAN)); exists || !hasParent || !parent.Up {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, lockTimeout)
+	defer cancel()
+	unlock, err := fileutil.LockParent(ctx, t.ledger.RunDir(), a.Shared.Parent)
+	if err != nil {
+		return err
+	}
+	defer unlock()
+	// A DEL deletes the container's link, and then the sub-interface with this lock.
+	return withLink(a, func(*rtnl.Handle, rtnl.Link) error {
+		_, err := link.EnsureVLAN(t.host, parent, a.Shared.VLAN)
+		return ignoreGone(err)
+	})
 }
 
 // restoreGateways brings a bridge of hostgw up, and adds the gateway addresses of its containers. The kernel deletes those of IPv6 when
