@@ -370,5 +370,10 @@ func devices(ns *netns.NS) ([]rtnl.Link, error) {
 	}
 	defer h.Close()
 	links, err := h.Links()
-	return slices.DeleteFunc(links, func(l rtnl.Link) bool { return l.Kind != "vxlan" || !link.IsShared(l) || l.Name != Name(l.VNI) }), err
+	return slices.DeleteFunc(links, func(l rtnl.Link) bool { return !isOwn(l) }), err
 }
+
+func isOwn(l rtnl.Link) bool { return l.Kind == "vxlan" && link.IsShared(l) && l.Name == Name(l.VNI) }
+
+// IsRouted reports whether a link is the device of a routed network.
+func IsRouted(l rtnl.Link) bool { return isOwn(l) && belongsToNetwork(l) }

@@ -25,6 +25,8 @@ import (
 	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/netns"
 	"github.com/underlay-cni/underlay/pkg/nftables"
+	"github.com/underlay-cni/underlay/pkg/rtnl"
+	"github.com/underlay-cni/underlay/pkg/vxlan"
 )
 
 // Config of a Task. Log is required.
@@ -157,6 +159,14 @@ func ruleset(now *state.Snapshot, masquerade map[string]bool) (r nftables.Rulese
 	r.VNIs, r.Ports, r.VTEPs = slices.Clone(a.VNIs), slices.Clone(a.Ports), slices.Clone(a.VTEPs)
 	for _, n := range topology.Tunnels {
 		r.VNIs, r.Ports = append(r.VNIs, n.VNI()), append(r.Ports, uint16(n.Port()))
+	}
+	if topology.Partial { // devices stay, also those whose VNI or port cannot be read from their network
+		byIndex := func(a, b rtnl.Link) int { return a.Index - b.Index }
+		for _, l := range slices.SortedFunc(now.Host.AllLinks(), byIndex) {
+			if vxlan.IsRouted(l) {
+				r.VNIs, r.Ports = append(r.VNIs, l.VNI), append(r.Ports, uint16(l.VXLANPort))
+			}
+		}
 	}
 	if len(r.VNIs) > len(a.VNIs) {
 		for _, id := range slices.Sorted(maps.Keys(topology.Nodes)) {

@@ -9,9 +9,13 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/underlay-cni/underlay/ipam/datastore"
+	"github.com/underlay-cni/underlay/ipam/datastore/datastoretest"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
+	"github.com/underlay-cni/underlay/pkg/agent/state/statetest"
 	"github.com/underlay-cni/underlay/pkg/nftables"
 	"github.com/underlay-cni/underlay/pkg/testutil"
+	"github.com/underlay-cni/underlay/pkg/vxlan"
 )
 
 // TestWatchChains: a node without pools and Services needs no nftables, and no firewall matters to it.
@@ -69,5 +73,47 @@ func TestDirectPeers(t *testing.T) {
 		if got := directPeers(paths, tt.networks); !slices.Equal(got, tt.want) {
 			t.Errorf("%v: got %v, want %v", tt.networks, got, tt.want)
 		}
+	}
+}
+
+// TestInvalidObjects: an agent that starts beside an invalid object filters the packets of its VXLAN device, and has
+// the rules of the other networks.
+func TestInvalidObjects(t *testing.T) {
+	t.Parallel()
+	const both, pods = "[10.6.0.0/16 10.5.0.0/16]", "[10.5.0.0/16]"
+	for _, tt := range []struct {
+		kind                datastore.Kind
+		name, spec, forward string
+	}{
+		{datastore.PoolKind, "flat", "mode: 1", both},
+		{datastore.PoolKind, "far", "mode: Routed, ipv4: {ranges: [{subnet: 10.6.0.0/16}]}, newer: 1", both},
+		{datastore.PoolKind, "far", "mode: 1", pods},
+		{datastore.NetworkKind, "other", "type: 1", both},
+		{datastore.NetworkKind, "far", "type: VXLAN, vxlan: {vni: 7}, newer: 1", pods},
+		{datastore.NetworkKind, "far", "type: VXLAN, vxlan: {vni: 7, port: wrong}", pods},
+		{datastore.NetworkKind, "far", "type: 1", pods},
+		{datastore.NodeKind, "n3", "addresses: none", both},
+	} {
+		t.Run(fmt.Sprint(tt.kind, " ", tt.name, " ", tt.spec), func(t *testing.T) {
+			t.Parallel()
+			ns := testutil.NewNetns(t)
+			testutil.Batch(t, ns, "ip", "link add vx7 type vxlan id 7 dstport 8472\nlink set vx7 alias underlay\n"+
+				"link property add dev vx7 altname "+vxlan.AltName("far")+"\nlink add foreign type vxlan id 9 dstport 4789")
+			c := statetest.NewCluster(t)
+			c.AddNode("n2", "192.0.2.2")
+			c.Claim("far", "10.6.0.0/26", "n2")
+			datastoretest.Put(t, c.Client, tt.kind, tt.name, tt.spec)
+			store := statetest.Synced(t, c.Fake)
+			if err := store.Wait(t.Context(), func(now *state.Snapshot) bool { return now.Cluster.Topology.IsComplete() }); err != nil {
+				t.Fatal(err)
+			}
+			now := statetest.Read(t, statetest.New(t, state.Config{Netns: ns}))
+			now.Cluster, now.Routing = store.Snapshot().Cluster, &state.Routing{}
+			r := ruleset(now, map[string]bool{"pods": true})
+			got := fmt.Sprint(slices.Compact(r.VNIs), slices.Compact(r.Ports), r.VTEPs, r.Masquerade, r.Forward)
+			if want := "[7] [8472] [192.0.2.2] " + pods + " " + tt.forward; got != want {
+				t.Errorf("VNIs, ports, VTEPs, masqueraded and forwarded prefixes: %s, want %s", got, want)
+			}
+		})
 	}
 }
