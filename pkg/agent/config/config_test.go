@@ -212,7 +212,8 @@ func TestBGPSchema(t *testing.T) {
 			}
 		}
 	}
-	if err := yaml.Unmarshal([]byte(documents[len(documents)-1]), &d); err != nil {
+	i := slices.IndexFunc(documents, func(d string) bool { return strings.Contains(d, "kind: BGPConfiguration\n") })
+	if err := yaml.Unmarshal([]byte(documents[i]), &d); err != nil {
 		t.Fatal(err)
 	}
 	spec := d.Spec.Versions[0].Schema.OpenAPIV3Schema.Properties.Spec.Properties
