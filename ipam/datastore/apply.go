@@ -71,7 +71,7 @@ func (c Client) plan(ctx context.Context, admit Admit, o Object) (Change, error)
 		return Change{Created, o}, err
 	case err != nil:
 		return Change{}, err
-	case o.Revision != 0 && (o.UID != old.UID || o.Generation != old.Generation):
+	case o.Revision != 0 && o.Revision != old.Revision && (o.UID != old.UID || o.Generation != old.Generation):
 		return Change{}, fmt.Errorf("%w; read it again, or remove metadata.resourceVersion", ErrConflict)
 	case old.Deleting:
 		return Change{}, errors.New("is being deleted; apply it again when it is gone")

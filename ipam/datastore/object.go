@@ -97,6 +97,23 @@ func (o Object) Index() Selector {
 	return Selector{Pool: s.PoolUID, Node: NodeID(s.Node), Owner: s.Owner}
 }
 
+// Check returns why agents cannot use the object; nil if they can.
+func (o Object) Check() (err error) {
+	switch o.Kind {
+	case PoolKind:
+		_, err = pools.decode(o)
+	case NetworkKind:
+		_, err = networks.decode(o)
+	case BlockKind:
+		_, err = blocks.decode(o)
+	case NodeKind:
+		_, err = nodes.decode(o)
+	case NodeStateKind:
+		_, err = nodeStates.decode(o)
+	}
+	return err
+}
+
 // AsPool returns the fields of a pool that can be decoded, also if it is invalid.
 func (o Object) AsPool() Pool {
 	p := Pool{Meta: o.Meta}

@@ -88,13 +88,14 @@ func (a *app) apply(cmd *cobra.Command, dryRun bool, objects ...datastore.Object
 
 // create creates objects, or none if one is refused or exists.
 func create(cmd *cobra.Command, c datastore.Client, objects ...datastore.Object) error {
-	changes, err := c.Plan(cmd.Context(), admission.Admit, objects...)
-	for _, change := range changes {
-		if change.Action != datastore.Created {
-			return fmt.Errorf("%s %q: %w", change.Object.Kind, change.Object.Name, datastore.ErrExists)
+	for _, o := range objects { // first: Plan would say why the one that exists cannot be changed
+		if _, err := c.Backend.Get(cmd.Context(), o.Kind, o.Name); !errors.Is(err, datastore.ErrNotFound) {
+			return fmt.Errorf("%s %q: %w", o.Kind, o.Name, cmp.Or(err, datastore.ErrExists))
 		}
 	}
+	changes, err := c.Plan(cmd.Context(), admission.Admit, objects...)
 	for _, change := range changes {
+		change.Action = datastore.Created // fails if another process has created it meanwhile
 		if err := c.Apply(cmd.Context(), change); err != nil {
 			return err
 		}

@@ -27,17 +27,20 @@ deleted when the last container has released its address. This cannot be undone.
 			if err != nil {
 				return err
 			}
-			return a.withDatastore(func(c datastore.Client) (err error) {
+			return a.withDatastore(func(c datastore.Client) (last error) {
 				views := []appliedView{}
-				for _, o := range objects {
-					v := appliedView{Kind: o.Kind, Name: o.Name}
-					if v.Result, err = deleteObject(cmd, c, o, force); err != nil {
-						err = hintNotFound(o.Kind, err)
-						break
+				for _, o := range objects { // all of them, so that the command can be repeated after an error
+					result, err := deleteObject(cmd, c, o, force)
+					if err == nil {
+						views = append(views, appliedView{o.Kind, o.Name, result})
+						continue
 					}
-					views = append(views, v)
+					if last != nil {
+						printError(cmd.ErrOrStderr(), last)
+					}
+					last = hintNotFound(o.Kind, err)
 				}
-				return errors.Join(a.printApplied(cmd, views), err)
+				return errors.Join(a.printApplied(cmd, views), last)
 			})
 		},
 	}

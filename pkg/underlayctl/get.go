@@ -30,11 +30,18 @@ type resource struct {
 	names   []string
 }
 
-// parseResource reads the arguments KIND [NAME...] or KIND/NAME, with the names of kinds that kubectl takes.
+// parseResource reads the arguments KIND [NAME...] or KIND/NAME..., with the names of kinds that kubectl takes.
 func parseResource(args []string) (resource, error) {
 	kind, names := strings.ToLower(args[0]), args[1:]
-	if before, name, found := strings.Cut(kind, "/"); found {
-		kind, names = before, append([]string{name}, names...)
+	if before, _, found := strings.Cut(kind, "/"); found {
+		kind, names = before, nil
+		for _, arg := range args {
+			other, name, _ := strings.Cut(arg, "/")
+			if name == "" || !strings.EqualFold(other, kind) {
+				return resource{}, usageErrorf("%q is not of the form %s/NAME", arg, kind)
+			}
+			names = append(names, name)
+		}
 	}
 	var known []string
 	for _, d := range admission.Definitions() {
@@ -93,6 +100,9 @@ func (a *app) show(cmd *cobra.Command, args []string, selector string, print fun
 		all = slices.DeleteFunc(all, func(o datastore.Object) bool { return !selected.Matches(labels.Set(o.Labels)) })
 		list := objectList{TypeMeta: metav1.TypeMeta{APIVersion: "v1", Kind: "List"}, Items: []datastore.Document{}}
 		for _, o := range all {
+			if err := o.Check(); err != nil {
+				printError(cmd.ErrOrStderr(), fmt.Errorf("%s %q is invalid: %w", o.Kind, o.Name, err))
+			}
 			if !json.Valid(o.Spec) { // show what was written to etcd
 				o.Spec, _ = json.Marshal(string(o.Spec))
 			}

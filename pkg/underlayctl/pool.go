@@ -1,7 +1,6 @@
 package underlayctl
 
 import (
-	"encoding/json"
 	"errors"
 	"fmt"
 	"math"
@@ -285,10 +284,11 @@ and is added to exclude of the ranges in its subnet. A container keeps its addre
 				if o, err = c.Backend.Get(cmd.Context(), datastore.PoolKind, args[0]); err != nil {
 					return hintNotFound(datastore.PoolKind, fmt.Errorf("pool %q: %w", args[0], err))
 				}
-				var spec v1alpha1.IPPoolSpec
-				if err = json.Unmarshal(o.Spec, &spec); err == nil {
-					err = addExclusions(&spec, args[1:])
+				if err := o.Check(); err != nil { // unknown fields would be lost
+					return withHint(&datastore.InvalidObject{Object: o, Err: err}, "correct it with: underlayctl apply -f FILE")
 				}
+				spec := o.AsPool().Spec
+				err = addExclusions(&spec, args[1:])
 				o.Spec = newObject(o.Kind, o.Name, spec).Spec
 				return err
 			})

@@ -45,7 +45,7 @@ func TestMain(m *testing.M) {
 
 // TestScripts runs underlayctl. `fill` creates a ledger, `etcd` starts a datastore, and
 // `seed` adds a node with blocks there, and `invalid` a node, a network and a pool whose records are invalid. `agent` serves the API of an agent; its argument
-// is the reason why the agent does not reach the datastore.
+// is the reason why the agent does not reach the datastore. `status` writes that of the pool lan.
 func TestScripts(t *testing.T) {
 	testutil.RequireRoot(t)
 	testscript.Run(t, testscript.Params{
@@ -69,6 +69,9 @@ func TestScripts(t *testing.T) {
 			},
 			"seed": func(ts *testscript.TestScript, _ bool, _ []string) {
 				ts.Check(withDatastore(ts.Getenv("STATE"), seed))
+			},
+			"status": func(ts *testscript.TestScript, _ bool, _ []string) {
+				ts.Check(withDatastore(ts.Getenv("STATE"), writeStatus))
 			},
 			"invalid": func(ts *testscript.TestScript, _ bool, _ []string) {
 				ts.Check(withDatastore(ts.Getenv("STATE"), addInvalid))
@@ -107,10 +110,20 @@ func withDatastore(dir string, f func(context.Context, datastore.Client) error) 
 	return errors.Join(f(context.Background(), datastore.Client{Backend: b}), b.Close())
 }
 
+func writeStatus(ctx context.Context, c datastore.Client) error {
+	o, err := c.Backend.Get(ctx, datastore.PoolKind, "lan")
+	if err != nil {
+		return err
+	}
+	o.Status = []byte(`{"usable":1000000,"free":0,"nodes":2,"conditions":[{"type":"Ready","status":"False","reason":"Overlap","message":"overlaps another"}]}`)
+	_, err = c.Backend.UpdateStatus(ctx, o)
+	return err
+}
+
 func addInvalid(ctx context.Context, c datastore.Client) error {
 	_, err1 := c.Backend.Create(ctx, datastore.Object{Kind: datastore.NodeKind, Meta: datastore.Meta{Name: "id-9"}, Spec: []byte(`{"addresses":"none"}`)})
 	_, err2 := c.Backend.Create(ctx, datastore.Object{Kind: datastore.NetworkKind, Meta: datastore.Meta{Name: "bad"}, Spec: []byte(`{"type":1}`)})
-	_, err3 := c.Backend.Create(ctx, datastore.Object{Kind: datastore.PoolKind, Meta: datastore.Meta{Name: "wrong"}, Spec: []byte(`{"mode":1}`)})
+	_, err3 := c.Backend.Create(ctx, datastore.Object{Kind: datastore.PoolKind, Meta: datastore.Meta{Name: "wrong"}, Spec: []byte(`{"ipv4":{"ranges":[{"subnet":"10.99.0.0/24"}]},"newer":1}`)})
 	return errors.Join(err1, err2, err3)
 }
 
@@ -127,7 +140,7 @@ func seed(ctx context.Context, c datastore.Client) error {
 		_, berr := c.CreateBlock(ctx, s)
 		err = errors.Join(err, perr, berr)
 	}
-	return errors.Join(err, err4)
+	return errors.Join(err, err4, c.SetEpoch(ctx, "id-1", 3), c.SetEpoch(ctx, "id-2", 3))
 }
 
 // agentState returns fixed states of an agent's tasks.
