@@ -235,7 +235,7 @@ func TestAllocatedVNI(t *testing.T) {
 	if err != nil || n.VNI() != 4096 {
 		t.Fatalf("%+v, %v", n, err)
 	}
-	if got, err := s.Request("GET", path+"/a?pretty=false", ""); err != nil || !strings.Contains(got, `"spec":`+spec+`,"status":{"vni":4096}`) {
+	if got, err := s.Request("GET", path+"/a?pretty=false", ""); err != nil || !strings.Contains(got, `"spec":`+spec+`,"status":{"nodes":0,"readyNodes":0,"vni":4096}`) {
 		t.Errorf("the network is stored as %s, %v", got, err)
 	}
 	write("PUT", path+"/a", "a", spec, fmt.Sprint(n.Revision))
