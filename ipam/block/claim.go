@@ -109,7 +109,7 @@ func (m *Manager) claimAddress(ctx context.Context, p Pool, a netip.Addr, owner 
 		return err
 	}
 	cidr := p.BlockOf(a)
-	if slices.ContainsFunc(ledgerBlocks, func(l BlockOnNode) bool { return l.CIDR == cidr && l.Claimed && !l.Releasing }) {
+	if slices.ContainsFunc(ledgerBlocks, func(l ipam.BlockOnNode) bool { return l.CIDR == cidr && l.Claimed && !l.Releasing }) {
 		return nil // the ledger decides whether the address is free
 	}
 	r, err := m.read(ctx, p, cidr)
@@ -124,7 +124,7 @@ func (m *Manager) claimAddress(ctx context.Context, p Pool, a netip.Addr, owner 
 	if r.Revision == 0 {
 		err = m.claimNewBlock(ctx, p, m.spec(p, cidr, owner), true)
 	} else {
-		err = m.claimBlock(ctx, BlockOnNode{}, r, m.spec(p, cidr, owner))
+		err = m.claimBlock(ctx, ipam.BlockOnNode{}, r, m.spec(p, cidr, owner))
 	}
 	if lostRace(err) {
 		return &RetryError{fmt.Errorf("address %s: another node is claiming it: %w", a, err)}
@@ -221,7 +221,7 @@ func (m *Manager) claimAny(ctx context.Context, p Pool, i int, owner string, fal
 	}
 	slices.SortFunc(reserved, func(a, b datastore.Block) int { return a.ReservedAt.Compare(b.ReservedAt) })
 	for _, r := range reserved {
-		if err := m.claimBlock(ctx, BlockOnNode{}, r, m.spec(p, r.CIDR, owner)); !lostRace(err) {
+		if err := m.claimBlock(ctx, ipam.BlockOnNode{}, r, m.spec(p, r.CIDR, owner)); !lostRace(err) {
 			return err // 6
 		}
 	}
@@ -260,7 +260,7 @@ func (m *Manager) askForUnused(ctx context.Context, p Pool, set ipam.RangeSet, r
 
 // claimReserved claims the owner's block: one that is reserved for the owner, or one whose record names this node but which the ledger
 // lacks. If another node holds it and Sticky is "required", the error is a RetryError that wraps a RemoteAddressError.
-func (m *Manager) claimReserved(ctx context.Context, p Pool, set ipam.RangeSet, owner string, ledgerBlocks []BlockOnNode) (claimed bool, err error) {
+func (m *Manager) claimReserved(ctx context.Context, p Pool, set ipam.RangeSet, owner string, ledgerBlocks []ipam.BlockOnNode) (claimed bool, err error) {
 	records, err := m.list(ctx, datastore.Selector{Pool: p.UID, Owner: owner})
 	if err != nil {
 		return false, err
@@ -271,11 +271,11 @@ func (m *Manager) claimReserved(ctx context.Context, p Pool, set ipam.RangeSet, 
 		return cmp.Or(strings.Compare(string(b.Node), string(a.Node)), b.ReservedAt.Compare(a.ReservedAt))
 	})
 	for _, r := range records {
-		inLedger := slices.ContainsFunc(ledgerBlocks, func(l BlockOnNode) bool { return l.CIDR == r.CIDR })
+		inLedger := slices.ContainsFunc(ledgerBlocks, func(l ipam.BlockOnNode) bool { return l.CIDR == r.CIDR })
 		switch {
 		case set.CountIn(r.CIDR) == 0:
 		case r.Node == "" || r.Node == m.Node && !inLedger:
-			err := m.claimBlock(ctx, BlockOnNode{}, r, m.spec(p, r.CIDR, owner))
+			err := m.claimBlock(ctx, ipam.BlockOnNode{}, r, m.spec(p, r.CIDR, owner))
 			if lostRace(err) { // a claim of another block would give the owner two addresses
 				err = &RetryError{fmt.Errorf("address %s of %s: another node is changing its block: %w", r.CIDR.Addr(), owner, err)}
 			}
@@ -290,7 +290,7 @@ func (m *Manager) claimReserved(ctx context.Context, p Pool, set ipam.RangeSet, 
 // assignSpare keeps a free address of this node for an owner if the pool's Sticky is "required"; else the ledger chooses one.
 // assignSpare first writes the owner into the record, and only then lets the ledger keep the address for that owner. Otherwise the
 // owner's next ADD could run on another node before this node's Sync has recorded the owner, and would get a second address.
-func (m *Manager) assignSpare(ctx context.Context, p Pool, set ipam.RangeSet, owner string, ledgerBlocks []BlockOnNode) error {
+func (m *Manager) assignSpare(ctx context.Context, p Pool, set ipam.RangeSet, owner string, ledgerBlocks []ipam.BlockOnNode) error {
 	if p.Sticky != ipam.StickyRequired {
 		return nil
 	}

@@ -25,11 +25,11 @@ func TestDecide(t *testing.T) {
 	deleted.Deleting = true
 	removed, beforeBoot := mine, mine
 	removed.ReleaseRequestedAt, beforeBoot.Ledger = time.Now(), "l1"
-	unused, inUse := BlockOnNode{Claimed: true, Revision: 5}, BlockOnNode{Claimed: true, Revision: 5, InUse: 1}
-	releasing, found := BlockOnNode{Claimed: true, Revision: 5, Releasing: true}, BlockOnNode{InUse: 1}
+	unused, inUse := ipam.BlockOnNode{Claimed: true, Revision: 5}, ipam.BlockOnNode{Claimed: true, Revision: 5, InUse: 1}
+	releasing, found := ipam.BlockOnNode{Claimed: true, Revision: 5, Releasing: true}, ipam.BlockOnNode{InUse: 1}
 	for _, c := range []struct {
 		name                string
-		local               BlockOnNode
+		local               ipam.BlockOnNode
 		read                datastore.Block
 		surplus, recovering bool
 		want                step
@@ -470,7 +470,7 @@ func TestSpares(t *testing.T) {
 		{name: "routed, not used here", pool: Pool{Pool: ipam.Pool{Routed: true}, ClusterFree: 64, Nodes: 1}, want: 1},
 		{name: "routed, not used here, no free block", pool: Pool{Pool: ipam.Pool{Routed: true}, Nodes: 1}, want: 0},
 	} {
-		if got := c.pool.WantedSpares(now, Usage{Recent: c.recent, LastUsed: c.used}); got != c.want {
+		if got := c.pool.WantedSpares(now, ipam.Usage{Recent: c.recent, LastUsed: c.used}); got != c.want {
 			t.Errorf("%s: %d spares, want %d", c.name, got, c.want)
 		}
 	}
@@ -687,7 +687,7 @@ func TestPoolCreatedAgain(t *testing.T) {
 
 	// The ledger still has the block in the earlier pool, where it is unused.
 	c.boot(holder)
-	holder.ledger.blocks[cidr] = BlockOnNode{CIDR: cidr, Claimed: true, Releasing: true, Revision: 1}
+	holder.ledger.blocks[cidr] = ipam.BlockOnNode{CIDR: cidr, Claimed: true, Releasing: true, Revision: 1}
 	if _, err := holder.Sync(t.Context(), earlier); err != nil || len(holder.ledger.blocks) != 0 || !slices.Equal(c.records(), taken) {
 		t.Errorf("after the end of the earlier pool: %v, %+v, %+v", err, holder.ledger.blocks, c.records())
 	}

@@ -1,6 +1,9 @@
 package block
 
-import "github.com/underlay-cni/underlay/ipam/datastore"
+import (
+	"github.com/underlay-cni/underlay/ipam"
+	"github.com/underlay-cni/underlay/ipam/datastore"
+)
 
 // step is the next step for a block.
 //
@@ -47,7 +50,7 @@ const (
 // recovering: the datastore was restored from a backup, or this node was removed and returns. The node claims the blocks that its
 // containers use, whatever their records say, and the unused blocks of its ledger that no other node holds. If another node holds
 // a block that is unused here, this node removes it from its ledger, because containers of the other node may use it.
-func decide(ledgerBlock BlockOnNode, record datastore.Block, want datastore.BlockSpec, surplus, recovering bool) step {
+func decide(ledgerBlock ipam.BlockOnNode, record datastore.Block, want datastore.BlockSpec, surplus, recovering bool) step {
 	thisNode := record.Node == want.Node
 	upToDate := ledgerBlock.Claimed && record.Revision == ledgerBlock.Revision && record.BlockSpec == want
 	unneeded := surplus || releaseRequested(record)

@@ -21,7 +21,7 @@ type memLedger struct {
 	id     string
 	pool   *Pool
 	now    func() time.Time
-	blocks map[netip.Prefix]BlockOnNode
+	blocks map[netip.Prefix]ipam.BlockOnNode
 	addrs  map[netip.Addr]use
 	recent []time.Time
 }
@@ -33,11 +33,11 @@ type use struct {
 	since     time.Time
 }
 
-func (l *memLedger) PoolOnNode(context.Context, string) (PoolOnNode, error) {
-	return PoolOnNode{l.id, l.blocksOnNode(), l.usage()}, nil
+func (l *memLedger) PoolOnNode(context.Context, string) (ipam.PoolOnNode, error) {
+	return ipam.PoolOnNode{LedgerID: l.id, Blocks: l.blocksOnNode(), Usage: l.usage()}, nil
 }
 
-func (l *memLedger) usage() (u Usage) {
+func (l *memLedger) usage() (u ipam.Usage) {
 	for _, set := range l.pool.RangeSets {
 		n := 0
 		for cidr, b := range l.blocks {
@@ -66,8 +66,8 @@ func (l *memLedger) usage() (u Usage) {
 	return u
 }
 
-func (l *memLedger) blocksOnNode() (out []BlockOnNode) {
-	all := make(map[netip.Prefix]BlockOnNode)
+func (l *memLedger) blocksOnNode() (out []ipam.BlockOnNode) {
+	all := make(map[netip.Prefix]ipam.BlockOnNode)
 	for cidr, b := range l.blocks {
 		all[cidr] = b
 	}
@@ -97,14 +97,14 @@ func (l *memLedger) blocksOnNode() (out []BlockOnNode) {
 	for _, b := range all {
 		out = append(out, b)
 	}
-	slices.SortFunc(out, func(a, b BlockOnNode) int { return a.CIDR.Compare(b.CIDR) })
+	slices.SortFunc(out, func(a, b ipam.BlockOnNode) int { return a.CIDR.Compare(b.CIDR) })
 	return out
 }
 
 func (l *memLedger) AddBlock(_ context.Context, _ string, cidr netip.Prefix, revision int64, owner string) error {
 	b, ok := l.blocks[cidr]
 	if !ok {
-		b = BlockOnNode{CIDR: cidr, Claimed: true, IdleSince: l.now()}
+		b = ipam.BlockOnNode{CIDR: cidr, Claimed: true, IdleSince: l.now()}
 	}
 	b.Revision, b.Releasing = revision, false
 	l.blocks[cidr] = b
@@ -253,7 +253,7 @@ func (c *cluster) records() []datastore.Block {
 func (c *cluster) boot(n *testNode) {
 	c.boots++
 	n.ledger = &memLedger{id: fmt.Sprint("ledger-", c.boots), pool: &c.pool, now: func() time.Time { return c.now },
-		blocks: make(map[netip.Prefix]BlockOnNode), addrs: make(map[netip.Addr]use)}
+		blocks: make(map[netip.Prefix]ipam.BlockOnNode), addrs: make(map[netip.Addr]use)}
 	n.Ledger, n.adoptedAt = n.ledger, time.Time{}
 }
 

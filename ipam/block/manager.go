@@ -155,8 +155,8 @@ func (m *Manager) sync(ctx context.Context, poolUID string) (time.Duration, erro
 	// Adopt blocks with an owner first. Otherwise a container could get a spare before its own address is adopted.
 	slices.SortStableFunc(list, func(a, b datastore.Block) int { return strings.Compare(b.Owner, a.Owner) })
 	for _, r := range list {
-		if !slices.ContainsFunc(ledgerBlocks, func(l BlockOnNode) bool { return l.CIDR == r.CIDR }) {
-			ledgerBlocks = append(ledgerBlocks, BlockOnNode{CIDR: r.CIDR})
+		if !slices.ContainsFunc(ledgerBlocks, func(l ipam.BlockOnNode) bool { return l.CIDR == r.CIDR }) {
+			ledgerBlocks = append(ledgerBlocks, ipam.BlockOnNode{CIDR: r.CIDR})
 		}
 	}
 	m.refused, m.adopted[p.UID] = false, false
@@ -227,10 +227,10 @@ func (m *Manager) listOwn(ctx context.Context, p Pool, recovering bool) ([]datas
 		if err != nil {
 			return nil, err
 		}
-		ledgerBlocks = slices.DeleteFunc(ledgerBlocks, func(l BlockOnNode) bool { return !l.Claimed })
+		ledgerBlocks = slices.DeleteFunc(ledgerBlocks, func(l ipam.BlockOnNode) bool { return !l.Claimed })
 		cached = slices.DeleteFunc(slices.Clone(cached), func(r datastore.Block) bool { return r.Pool != p.UID })
 		slices.SortFunc(cached, func(a, b datastore.Block) int { return a.CIDR.Compare(b.CIDR) })
-		if slices.EqualFunc(ledgerBlocks, cached, func(l BlockOnNode, r datastore.Block) bool { return l.CIDR == r.CIDR && l.Revision == r.Revision }) {
+		if slices.EqualFunc(ledgerBlocks, cached, func(l ipam.BlockOnNode, r datastore.Block) bool { return l.CIDR == r.CIDR && l.Revision == r.Revision }) {
 			return cached, nil
 		}
 	}
@@ -275,10 +275,10 @@ func isUnavailable(err error) bool {
 }
 
 // readLedger returns the blocks and the usage of a pool on this node, and stores the ID of the ledger for spec.
-func (m *Manager) readLedger(ctx context.Context, p Pool) ([]BlockOnNode, Usage, error) {
+func (m *Manager) readLedger(ctx context.Context, p Pool) ([]ipam.BlockOnNode, ipam.Usage, error) {
 	l, err := m.Ledger.PoolOnNode(ctx, p.UID)
 	if err != nil {
-		return nil, Usage{}, err
+		return nil, ipam.Usage{}, err
 	}
 	if m.ledgerID = l.LedgerID; len(l.Usage.Unused) < len(p.RangeSets) {
 		err = &RetryError{fmt.Errorf("the ledger does not know pool %q yet", p.Name)}
@@ -287,7 +287,7 @@ func (m *Manager) readLedger(ctx context.Context, p Pool) ([]BlockOnNode, Usage,
 }
 
 // save stores the blocks of this node, without those that are about to be released.
-func (m *Manager) save(poolUID string, ledgerBlocks []BlockOnNode, records map[netip.Prefix]datastore.Block, surplus map[netip.Prefix]bool) (saved bool) {
+func (m *Manager) save(poolUID string, ledgerBlocks []ipam.BlockOnNode, records map[netip.Prefix]datastore.Block, surplus map[netip.Prefix]bool) (saved bool) {
 	if m.Store == nil {
 		return true
 	}
@@ -302,7 +302,7 @@ func (m *Manager) save(poolUID string, ledgerBlocks []BlockOnNode, records map[n
 
 // reconcile compares a block in the ledger with its record, and performs the next step. r is the record if the caller
 // has it. mayRelease: the block may be released, because the BlockStore does not have it any more.
-func (m *Manager) reconcile(ctx context.Context, p Pool, l BlockOnNode, r datastore.Block, surplus, recovering, mayRelease bool) (err error) {
+func (m *Manager) reconcile(ctx context.Context, p Pool, l ipam.BlockOnNode, r datastore.Block, surplus, recovering, mayRelease bool) (err error) {
 	switch deleted := len(p.RangeSets) == 0; {
 	case deleted && l.InUse > 0:
 		return nil // the blocks of a deleted pool are released when they are unused
@@ -362,7 +362,7 @@ func (m *Manager) reconcile(ctx context.Context, p Pool, l BlockOnNode, r datast
 }
 
 // conflict reports that containers of this node use another node's block r, and removes it from the ledger.
-func (m *Manager) conflict(ctx context.Context, p Pool, l BlockOnNode, r datastore.Block) error {
+func (m *Manager) conflict(ctx context.Context, p Pool, l ipam.BlockOnNode, r datastore.Block) error {
 	m.Notify(Conflict, r.BlockSpec)
 	if !l.Claimed {
 		return nil
@@ -391,7 +391,7 @@ func (m *Manager) write(ctx context.Context, read datastore.Block, want datastor
 
 // claimBlock writes this node into the record of a block and, after the datastore has confirmed that, adds the block to the
 // ledger. read is the record before; zero if there was none.
-func (m *Manager) claimBlock(ctx context.Context, l BlockOnNode, read datastore.Block, want datastore.BlockSpec) error {
+func (m *Manager) claimBlock(ctx context.Context, l ipam.BlockOnNode, read datastore.Block, want datastore.BlockSpec) error {
 	r, err := m.write(ctx, read, want)
 	if err != nil {
 		return err
@@ -404,7 +404,7 @@ func (m *Manager) claimBlock(ctx context.Context, l BlockOnNode, read datastore.
 }
 
 // release releases a block, unless a container has allocated an address from it since.
-func (m *Manager) release(ctx context.Context, p Pool, l BlockOnNode, r datastore.Block) error {
+func (m *Manager) release(ctx context.Context, p Pool, l ipam.BlockOnNode, r datastore.Block) error {
 	if l.Claimed {
 		if ok, err := m.Ledger.StopAllocating(ctx, p.UID, r.CIDR); err != nil || !ok {
 			return err

@@ -13,15 +13,10 @@ import (
 )
 
 const (
-	// MaxSpares is the maximum number of free addresses per range set of a flat pool that a node keeps for future ADDs. In a routed pool, it
-	// keeps a whole block.
-	MaxSpares = 16
 	// maxIdleTime is how long a node keeps an unused surplus block in two cases: the pool is routed; or the node has just rebooted and
 	// the block has an owner, other than a pod in a sticky pool. A node that has not used a flat pool for this long keeps no spares of
 	// it.
 	maxIdleTime = 10 * time.Minute
-	// RecentPeriod is the period that Usage.Recent covers.
-	RecentPeriod = 30 * time.Second
 	// minClaimTime is how long a node waits at least before it releases a newly claimed block as surplus, so that the waiting ADD can use
 	// it; idleTime has the exceptions. It is also how long askForUnused waits for another node to release a block, and how long a node
 	// claims no spares after it was asked to release one.
@@ -49,7 +44,7 @@ func (p Pool) setOf(cidr netip.Prefix) int {
 
 // spares returns the number of free addresses that this node has, for each range set. In a flat pool, those in cooldown do not
 // count, because the node can claim another address instead. In a routed pool they count, because it would have to claim a whole block.
-func (p Pool) spares(u Usage, ledgerBlocks []BlockOnNode) []int {
+func (p Pool) spares(u ipam.Usage, ledgerBlocks []ipam.BlockOnNode) []int {
 	if p.Routed {
 		return u.Unused
 	}
@@ -74,7 +69,7 @@ func (p Pool) inSameSet(a, b netip.Prefix) bool {
 //
 // In a routed pool, a node without containers has a block, too: over VXLAN, it sends from an address of its block. If no block is left, it
 // wants none, so that it does not take back the one that it has released for another node.
-func (p Pool) WantedSpares(now time.Time, u Usage) int {
+func (p Pool) WantedSpares(now time.Time, u ipam.Usage) int {
 	switch nodes := uint64(max(p.Nodes, 1)); {
 	case p.Routed:
 		return int(min(p.ClusterFree, 1))
@@ -84,7 +79,7 @@ func (p Pool) WantedSpares(now time.Time, u Usage) int {
 		// As many as the recent allocations, but at most half of this node's share of the free addresses, and at
 		// least an eighth of it.
 		share := p.ClusterFree / nodes
-		return int(min(max(min(uint64(u.Recent), share/2), share/8), MaxSpares))
+		return int(min(max(min(uint64(u.Recent), share/2), share/8), ipam.MaxSpares))
 	}
 }
 
@@ -125,16 +120,16 @@ func (m *Manager) claimSpares(ctx context.Context, p Pool) error {
 }
 
 // findSurplus returns the blocks that this node does not need, and the time until it should be called again.
-func (m *Manager) findSurplus(p Pool, u Usage, ledgerBlocks []BlockOnNode, records map[netip.Prefix]datastore.Block) (map[netip.Prefix]bool, time.Duration) {
+func (m *Manager) findSurplus(p Pool, u ipam.Usage, ledgerBlocks []ipam.BlockOnNode, records map[netip.Prefix]datastore.Block) (map[netip.Prefix]bool, time.Duration) {
 	now, next, surplus := m.Now(), resync, make(map[netip.Prefix]bool)
 	if u.Recent > 0 {
-		next = RecentPeriod
+		next = ipam.RecentPeriod
 	}
 	want, spares := p.WantedSpares(now, u), p.spares(u, ledgerBlocks)
 	if p.Routed {
 		want = 1 // the last block is released only if another node asks for it
 	}
-	longestIdle := slices.SortedFunc(slices.Values(ledgerBlocks), func(a, b BlockOnNode) int { return a.IdleSince.Compare(b.IdleSince) })
+	longestIdle := slices.SortedFunc(slices.Values(ledgerBlocks), func(a, b ipam.BlockOnNode) int { return a.IdleSince.Compare(b.IdleSince) })
 	// Release the blocks that are idle longest, as long as enough free addresses remain. A block that is in no range set any
 	// more is always surplus.
 	for _, l := range longestIdle {
@@ -168,7 +163,7 @@ func (m *Manager) findSurplus(p Pool, u Usage, ledgerBlocks []BlockOnNode, recor
 }
 
 // idleTime returns how long a node keeps a surplus block after its last use.
-func (m *Manager) idleTime(p Pool, l BlockOnNode, r datastore.Block) time.Duration {
+func (m *Manager) idleTime(p Pool, l ipam.BlockOnNode, r datastore.Block) time.Duration {
 	switch {
 	case len(p.RangeSets) == 0:
 		return 0 // the pool was deleted

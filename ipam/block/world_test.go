@@ -270,9 +270,9 @@ func (x *runner) do(c call) answer {
 	return a
 }
 
-func (x *runner) PoolOnNode(context.Context, string) (PoolOnNode, error) {
+func (x *runner) PoolOnNode(context.Context, string) (ipam.PoolOnNode, error) {
 	a := x.do(call{kind: readLedger})
-	out := PoolOnNode{LedgerID: ledgers[a.ledger], Usage: Usage{Unused: []int{0}}}
+	out := ipam.PoolOnNode{LedgerID: ledgers[a.ledger], Usage: ipam.Usage{Unused: []int{0}}}
 	if a.block.claimed && !a.block.releasing && a.live == 0 {
 		out.Usage.Unused[0] = 1
 	}
@@ -282,11 +282,11 @@ func (x *runner) PoolOnNode(context.Context, string) (PoolOnNode, error) {
 	if !a.block.claimed && a.live == 0 {
 		return out, nil
 	}
-	l := BlockOnNode{CIDR: testCIDR, Claimed: a.block.claimed, Releasing: a.block.releasing, Revision: int64(a.block.rev), Owner: owners[a.block.owner]}
+	l := ipam.BlockOnNode{CIDR: testCIDR, Claimed: a.block.claimed, Releasing: a.block.releasing, Revision: int64(a.block.rev), Owner: owners[a.block.owner]}
 	if a.live != 0 {
 		l.InUse, l.Owner = 1, owners[a.live-1]
 	}
-	out.Blocks = []BlockOnNode{l}
+	out.Blocks = []ipam.BlockOnNode{l}
 	return out, nil
 }
 

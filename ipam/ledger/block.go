@@ -10,11 +10,8 @@ import (
 	"time"
 
 	"github.com/underlay-cni/underlay/ipam"
-	"github.com/underlay-cni/underlay/ipam/block"
 	"github.com/underlay-cni/underlay/pkg/fault"
 )
-
-var _ block.Ledger = (*Ledger)(nil)
 
 // minKeepTime is the minimum time for which a newly claimed address is kept for the pod that it was claimed for.
 const minKeepTime = 10 * time.Minute
@@ -141,9 +138,9 @@ func (l *Ledger) ID(ctx context.Context) (id string, err error) {
 func (t *tx) id() string { return string(t.Bucket(bucketMeta).Get(keyID)) }
 
 // PoolOnNode returns the blocks and the usage of a cluster pool on this node. A pool that the ledger does not know has none.
-func (l *Ledger) PoolOnNode(ctx context.Context, poolUID string) (onNode block.PoolOnNode, err error) {
+func (l *Ledger) PoolOnNode(ctx context.Context, poolUID string) (onNode ipam.PoolOnNode, err error) {
 	err = l.view(ctx, func(t *tx) error {
-		onNode = block.PoolOnNode{LedgerID: t.id()}
+		onNode = ipam.PoolOnNode{LedgerID: t.id()}
 		p, known, err := t.poolByUID(poolUID)
 		if err == nil && known {
 			onNode, err = t.poolOnNode(p)
@@ -153,7 +150,7 @@ func (l *Ledger) PoolOnNode(ctx context.Context, poolUID string) (onNode block.P
 	return onNode, err
 }
 
-func (t *tx) poolOnNode(p ipam.Pool) (onNode block.PoolOnNode, err error) {
+func (t *tx) poolOnNode(p ipam.Pool) (onNode ipam.PoolOnNode, err error) {
 	onNode.LedgerID = t.id()
 	if onNode.Blocks, err = t.blocksOnNode(p); err == nil {
 		onNode.Usage, err = t.usage(p)
@@ -162,8 +159,8 @@ func (t *tx) poolOnNode(p ipam.Pool) (onNode block.PoolOnNode, err error) {
 }
 
 // poolsOnNode returns all cluster pools by UID, including deleted ones of which this node holds blocks.
-func (t *tx) poolsOnNode() (map[string]block.PoolOnNode, error) {
-	out := make(map[string]block.PoolOnNode)
+func (t *tx) poolsOnNode() (map[string]ipam.PoolOnNode, error) {
+	out := make(map[string]ipam.PoolOnNode)
 	return out, scanRecords(t, bucketPool, nil, nil, func(p ipam.Pool) (_ bool, err error) {
 		if p.UID != "" {
 			out[p.UID], err = t.poolOnNode(p)
@@ -175,11 +172,11 @@ func (t *tx) poolsOnNode() (map[string]block.PoolOnNode, error) {
 // blocksOnNode returns the blocks of a cluster pool that this node has claimed, sorted by address. It also returns, with Claimed
 // false, blocks that this node has not claimed, although its containers have addresses in them. That happens in three cases: the
 // ledger was rebuilt; another node has taken the block; or a local pool allocated the addresses before the cluster pool existed.
-func (t *tx) blocksOnNode(p ipam.Pool) (out []block.BlockOnNode, err error) {
+func (t *tx) blocksOnNode(p ipam.Pool) (out []ipam.BlockOnNode, err error) {
 	at := map[netip.Prefix]int{}
 	err = t.blocksOf(p, func(b claimedBlock) error {
 		at[b.CIDR] = len(out)
-		out = append(out, block.BlockOnNode{CIDR: b.CIDR, Claimed: true, Revision: b.Revision, Releasing: b.Releasing, IdleSince: b.IdleSince})
+		out = append(out, ipam.BlockOnNode{CIDR: b.CIDR, Claimed: true, Revision: b.Revision, Releasing: b.Releasing, IdleSince: b.IdleSince})
 		return nil
 	})
 	if err != nil {
@@ -199,12 +196,12 @@ func (t *tx) blocksOnNode(p ipam.Pool) (out []block.BlockOnNode, err error) {
 		i, listed := at[cidr]
 		if !listed {
 			i, at[cidr] = len(out), len(out)
-			out = append(out, block.BlockOnNode{CIDR: cidr})
+			out = append(out, ipam.BlockOnNode{CIDR: cidr})
 		}
 		addUse(&out[i], r)
 		return true, nil
 	})
-	slices.SortFunc(out, func(a, b block.BlockOnNode) int { return a.CIDR.Compare(b.CIDR) })
+	slices.SortFunc(out, func(a, b ipam.BlockOnNode) int { return a.CIDR.Compare(b.CIDR) })
 	return out, err
 }
 
@@ -224,7 +221,7 @@ func countsFor(p ipam.Pool, r ipam.AddressRecord, b claimedBlock) bool {
 }
 
 // addUse updates the use of a block with the record of one of its addresses.
-func addUse(b *block.BlockOnNode, r ipam.AddressRecord) {
+func addUse(b *ipam.BlockOnNode, r ipam.AddressRecord) {
 	if r.State == ipam.Cooldown {
 		b.Cooldown++
 	} else {
@@ -239,15 +236,15 @@ func addUse(b *block.BlockOnNode, r ipam.AddressRecord) {
 	}
 }
 
-// usage returns the usage of a cluster pool on this node. Recent is at most block.MaxSpares.
-func (t *tx) usage(p ipam.Pool) (out block.Usage, err error) {
+// usage returns the usage of a cluster pool on this node. Recent is at most ipam.MaxSpares.
+func (t *tx) usage(p ipam.Pool) (out ipam.Usage, err error) {
 	u, _, err := get[poolUsage](t, bucketPoolUsage, []byte(p.UID))
 	if err != nil {
 		return out, err
 	}
 	out.LastUsed = u.LastUsed
 	for _, at := range u.Allocated {
-		if t.now.Sub(at).Abs() < block.RecentPeriod {
+		if t.now.Sub(at).Abs() < ipam.RecentPeriod {
 			out.Recent++
 		}
 	}
@@ -268,7 +265,7 @@ func (t *tx) usage(p ipam.Pool) (out block.Usage, err error) {
 type poolUsage struct {
 	// LastUsed is when an address was allocated or released last.
 	LastUsed time.Time `json:"lastUsed"`
-	// Allocated are the times of the last allocations, at most block.MaxSpares.
+	// Allocated are the times of the last allocations, at most ipam.MaxSpares.
 	Allocated []time.Time `json:"allocated,omitempty"`
 }
 
@@ -281,7 +278,7 @@ func (t *tx) notePoolUse(uid string, allocated bool) error {
 	u.LastUsed = t.now
 	if allocated {
 		u.Allocated = append(u.Allocated, t.now)
-		u.Allocated = u.Allocated[max(0, len(u.Allocated)-block.MaxSpares):]
+		u.Allocated = u.Allocated[max(0, len(u.Allocated)-ipam.MaxSpares):]
 	}
 	return put(t, bucketPoolUsage, []byte(uid), u)
 }

@@ -12,7 +12,6 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/underlay-cni/underlay/ipam"
-	"github.com/underlay-cni/underlay/ipam/block"
 )
 
 // TestBoot: after a boot, each owner gets its last address again. Others get these
@@ -114,7 +113,7 @@ func TestBootWithBlocks(t *testing.T) {
 	s.pools(s.p)
 	s.states() // another node may hold the block
 	s.addBlock("10.0.0.8/30", "")
-	s.blocks(block.BlockOnNode{CIDR: netip.MustParsePrefix("10.0.0.8/30"), Claimed: true, Revision: 1, Cooldown: 3, IdleSince: s.c.now})
+	s.blocks(ipam.BlockOnNode{CIDR: netip.MustParsePrefix("10.0.0.8/30"), Claimed: true, Revision: 1, Cooldown: 3, IdleSince: s.c.now})
 	for _, tt := range [][2]string{{"new", "10.0.0.11"}, {"b", "10.0.0.9"}, {"stopped", "10.0.0.10"}, {"new2", "10.0.0.8"}} {
 		s.want(s.add(tt[0], ownedBy(tt[0])), tt[1])
 	}

@@ -13,7 +13,6 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/underlay-cni/underlay/ipam"
-	"github.com/underlay-cni/underlay/ipam/block"
 )
 
 // newCluster creates a scene with a cluster pool in blocks of four addresses. The node
@@ -46,7 +45,7 @@ func (s *scene) stopAllocating(cidr string, want bool) {
 	}
 }
 
-func (s *scene) blocks(want ...block.BlockOnNode) {
+func (s *scene) blocks(want ...ipam.BlockOnNode) {
 	s.Helper()
 	got, err := s.PoolOnNode(s.Context(), s.p.UID)
 	if diff := cmp.Diff(want, got.Blocks, byValue); diff != "" || err != nil {
@@ -54,7 +53,7 @@ func (s *scene) blocks(want ...block.BlockOnNode) {
 	}
 }
 
-func (s *scene) usage(want block.Usage) {
+func (s *scene) usage(want ipam.Usage) {
 	s.Helper()
 	got, err := s.PoolOnNode(s.Context(), s.p.UID)
 	if diff := cmp.Diff(want, got.Usage, byValue); diff != "" || err != nil {
@@ -80,18 +79,18 @@ func TestBlocks(t *testing.T) {
 	cidr := netip.MustParsePrefix("10.0.0.8/30")
 	start := s.c.now
 	s.blocks()
-	s.usage(block.Usage{Unused: []int{0}})
+	s.usage(ipam.Usage{Unused: []int{0}})
 	s.askAgent(false, `pool "red" has no free address in 10.0.0.1-10.0.0.254 of 10.0.0.0/24: of 253 usable, 0 are in blocks of this node`, "a")
 	s.askAgent(false, "10.0.0.8 is in no block of this node", "a", ips("10.0.0.8"))
 
 	s.addBlock("10.0.0.8/30", "ns/pod") // the owner is ignored, because the block has several addresses
-	s.blocks(block.BlockOnNode{CIDR: cidr, Claimed: true, Revision: 1, IdleSince: start})
-	s.usage(block.Usage{Unused: []int{4}})
+	s.blocks(ipam.BlockOnNode{CIDR: cidr, Claimed: true, Revision: 1, IdleSince: start})
+	s.usage(ipam.Usage{Unused: []int{4}})
 	s.c.add(time.Minute)
 	s.want(s.add("a"), "10.0.0.8")
 	s.want(s.add("b", ips("10.0.0.10")), "10.0.0.10")
-	s.blocks(block.BlockOnNode{CIDR: cidr, Claimed: true, Revision: 1, InUse: 2})
-	s.usage(block.Usage{Unused: []int{2}, Recent: 2, LastUsed: s.c.now})
+	s.blocks(ipam.BlockOnNode{CIDR: cidr, Claimed: true, Revision: 1, InUse: 2})
+	s.usage(ipam.Usage{Unused: []int{2}, Recent: 2, LastUsed: s.c.now})
 	s.stopAllocating("10.0.0.8/30", false)
 	s.askAgent(false, "10.0.0.12 is in no block", "c", ips("10.0.0.12"))
 
@@ -99,26 +98,26 @@ func TestBlocks(t *testing.T) {
 	released := s.c.now
 	s.del("a")
 	s.del("b", conflict("10.0.0.10"))
-	s.blocks(block.BlockOnNode{CIDR: cidr, Claimed: true, Revision: 1, InUse: 1, Cooldown: 1})
+	s.blocks(ipam.BlockOnNode{CIDR: cidr, Claimed: true, Revision: 1, InUse: 1, Cooldown: 1})
 	s.stopAllocating("10.0.0.8/30", false) // one is quarantined
 	s.c.add(time.Hour)
-	s.blocks(block.BlockOnNode{CIDR: cidr, Claimed: true, Revision: 1, IdleSince: released})
-	s.usage(block.Usage{Unused: []int{4}, LastUsed: released})
+	s.blocks(ipam.BlockOnNode{CIDR: cidr, Claimed: true, Revision: 1, IdleSince: released})
+	s.usage(ipam.Usage{Unused: []int{4}, LastUsed: released})
 	must(t, s.AddBlock(s.Context(), s.p.UID, cidr, 2, "")) // the datastore record was replaced
-	s.blocks(block.BlockOnNode{CIDR: cidr, Claimed: true, Revision: 2, IdleSince: released})
+	s.blocks(ipam.BlockOnNode{CIDR: cidr, Claimed: true, Revision: 2, IdleSince: released})
 
 	s.stopAllocating("10.0.0.8/30", true)
 	s.stopAllocating("10.0.0.8/30", true) // repeated after a lost response
-	s.blocks(block.BlockOnNode{CIDR: cidr, Claimed: true, Revision: 2, Releasing: true, IdleSince: released})
-	s.usage(block.Usage{Unused: []int{0}, LastUsed: released})
+	s.blocks(ipam.BlockOnNode{CIDR: cidr, Claimed: true, Revision: 2, Releasing: true, IdleSince: released})
+	s.usage(ipam.Usage{Unused: []int{0}, LastUsed: released})
 	s.askAgent(false, "0 are in blocks of this node", "a")
 	s.askAgent(false, "in no block of this node", "a", ips("10.0.0.8"))
 	must(t, s.AddBlock(s.Context(), s.p.UID, cidr, 3, "")) // another ADD needed it meanwhile
-	s.blocks(block.BlockOnNode{CIDR: cidr, Claimed: true, Revision: 3, IdleSince: released})
+	s.blocks(ipam.BlockOnNode{CIDR: cidr, Claimed: true, Revision: 3, IdleSince: released})
 	s.want(s.add("a"), "10.0.0.8")
 
 	must(t, s.RemoveBlock(s.Context(), s.p.UID, cidr)) // according to the datastore, another node holds it
-	s.blocks(block.BlockOnNode{CIDR: cidr, InUse: 1})
+	s.blocks(ipam.BlockOnNode{CIDR: cidr, InUse: 1})
 	s.states("10.0.0.8 allocated a")
 	s.askAgent(false, "0 are in blocks of this node", "b")
 	s.want(s.add("a"), "10.0.0.8")
@@ -177,7 +176,7 @@ func TestLargeBlock(t *testing.T) {
 	s.pools(s.p)
 	s.addBlock("2001:db8:0:5::/64", "")
 	s.want(s.add("a"), "2001:db8:0:5::")
-	s.usage(block.Usage{Unused: []int{math.MaxInt64}, Recent: 1, LastUsed: s.c.now})
+	s.usage(ipam.Usage{Unused: []int{math.MaxInt64}, Recent: 1, LastUsed: s.c.now})
 	s.del("a")
 	s.stopAllocating("2001:db8:0:5::/64", true)
 	must(t, s.RemoveBlock(s.Context(), s.p.UID, netip.MustParsePrefix("2001:db8:0:5::/64")))
@@ -195,19 +194,19 @@ func TestSingleAddresses(t *testing.T) {
 	s.addBlock("10.0.0.5/32", "ns/other")
 	s.askAgent(false, "1 reserved for their last owners", "a", pod)
 	s.addBlock("10.0.0.6/32", "ns/pod")
-	s.blocks(block.BlockOnNode{CIDR: five, Claimed: true, Revision: 1, Cooldown: 1, IdleSince: start, Owner: "ns/other"},
-		block.BlockOnNode{CIDR: six, Claimed: true, Revision: 1, Cooldown: 1, IdleSince: start, Owner: "ns/pod"})
-	s.usage(block.Usage{Unused: []int{2}})
+	s.blocks(ipam.BlockOnNode{CIDR: five, Claimed: true, Revision: 1, Cooldown: 1, IdleSince: start, Owner: "ns/other"},
+		ipam.BlockOnNode{CIDR: six, Claimed: true, Revision: 1, Cooldown: 1, IdleSince: start, Owner: "ns/pod"})
+	s.usage(ipam.Usage{Unused: []int{2}})
 	s.want(s.add("a", pod, func(r *ipam.AllocateRequest) { r.MAC = "02:00:00:00:00:01" }), "10.0.0.6")
-	s.blocks(block.BlockOnNode{CIDR: five, Claimed: true, Revision: 1, Cooldown: 1, IdleSince: start, Owner: "ns/other"},
-		block.BlockOnNode{CIDR: six, Claimed: true, Revision: 1, InUse: 1, Owner: "ns/pod", MAC: "02:00:00:00:00:01"})
+	s.blocks(ipam.BlockOnNode{CIDR: five, Claimed: true, Revision: 1, Cooldown: 1, IdleSince: start, Owner: "ns/other"},
+		ipam.BlockOnNode{CIDR: six, Claimed: true, Revision: 1, InUse: 1, Owner: "ns/pod", MAC: "02:00:00:00:00:01"})
 	s.c.add(time.Second)
 	s.del("a")
-	s.blocks(block.BlockOnNode{CIDR: five, Claimed: true, Revision: 1, Cooldown: 1, IdleSince: start, Owner: "ns/other"},
-		block.BlockOnNode{CIDR: six, Claimed: true, Revision: 1, Cooldown: 1, IdleSince: s.c.now, Owner: "ns/pod"})
+	s.blocks(ipam.BlockOnNode{CIDR: five, Claimed: true, Revision: 1, Cooldown: 1, IdleSince: start, Owner: "ns/other"},
+		ipam.BlockOnNode{CIDR: six, Claimed: true, Revision: 1, Cooldown: 1, IdleSince: s.c.now, Owner: "ns/pod"})
 	s.c.add(time.Hour)
-	s.blocks(block.BlockOnNode{CIDR: five, Claimed: true, Revision: 1, IdleSince: start},
-		block.BlockOnNode{CIDR: six, Claimed: true, Revision: 1, IdleSince: start.Add(time.Second)})
+	s.blocks(ipam.BlockOnNode{CIDR: five, Claimed: true, Revision: 1, IdleSince: start},
+		ipam.BlockOnNode{CIDR: six, Claimed: true, Revision: 1, IdleSince: start.Add(time.Second)})
 
 	// An owner gets only the address that the agent keeps for it, also if a container without an owner has just released that.
 	s.add("b")
@@ -275,11 +274,11 @@ func TestPoolOverContainers(t *testing.T) {
 	blue.Name, blue.UID, blue.Tenant = "blue", "blue-uid", "acme"
 	s.pools(s.p, blue)
 	v4, v6 := netip.MustParsePrefix("10.0.0.2/32"), netip.MustParsePrefix("2001:db8::2/128")
-	s.blocks(block.BlockOnNode{CIDR: v4, InUse: 1}, block.BlockOnNode{CIDR: v6, InUse: 1})
+	s.blocks(ipam.BlockOnNode{CIDR: v4, InUse: 1}, ipam.BlockOnNode{CIDR: v6, InUse: 1})
 	for _, b := range []string{"10.0.0.2/32", "10.0.0.3/32", "2001:db8::2/128", "2001:db8::3/128"} {
 		s.addBlock(b, "")
 	}
-	s.usage(block.Usage{Unused: []int{1, 1}, LastUsed: s.c.now})
+	s.usage(ipam.Usage{Unused: []int{1, 1}, LastUsed: s.c.now})
 	s.stopAllocating("10.0.0.2/32", false)
 	s.want(s.add("new"), "10.0.0.3 2001:db8::3")
 	s.askAgent(false, "has no free address", "more")
@@ -315,7 +314,7 @@ func TestDeletedPool(t *testing.T) {
 	if pools, err := s.Pools(t.Context()); len(pools) > 0 || err != nil {
 		t.Errorf("pools %+v, %v", pools, err)
 	}
-	s.blocks(block.BlockOnNode{CIDR: netip.MustParsePrefix("10.0.0.8/30"), Claimed: true, Revision: 1, InUse: 1})
+	s.blocks(ipam.BlockOnNode{CIDR: netip.MustParsePrefix("10.0.0.8/30"), Claimed: true, Revision: 1, InUse: 1})
 	s.del("a")
 	s.states("10.0.0.8 cooldown a")
 	s.stopAllocating("10.0.0.8/30", true)
@@ -344,7 +343,7 @@ func TestReplacedPool(t *testing.T) {
 	s.p.UID = "later-uid"
 	s.pools(s.p)
 	s.states("10.0.0.8 allocated a")
-	b := block.BlockOnNode{CIDR: netip.MustParsePrefix("10.0.0.8/30"), InUse: 1}
+	b := ipam.BlockOnNode{CIDR: netip.MustParsePrefix("10.0.0.8/30"), InUse: 1}
 	s.blocks(b)
 	s.askAgent(false, "has no free address", "c")
 	s.addBlock("10.0.0.8/30", "")
@@ -443,10 +442,10 @@ func TestUsageKeepsTimes(t *testing.T) {
 		s.add(fmt.Sprint(i), ips("10.0.0.8"))
 		s.del(fmt.Sprint(i), rollback)
 	}
-	s.usage(block.Usage{Unused: []int{4}, Recent: block.MaxSpares, LastUsed: s.c.now})
+	s.usage(ipam.Usage{Unused: []int{4}, Recent: ipam.MaxSpares, LastUsed: s.c.now})
 	last := s.c.now
 	s.stopAllocating("10.0.0.8/30", true)
 	must(t, s.RemoveBlock(s.Context(), s.p.UID, netip.MustParsePrefix("10.0.0.8/30")))
-	s.c.add(block.RecentPeriod)
-	s.usage(block.Usage{Unused: []int{0}, LastUsed: last})
+	s.c.add(ipam.RecentPeriod)
+	s.usage(ipam.Usage{Unused: []int{0}, LastUsed: last})
 }

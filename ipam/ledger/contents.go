@@ -7,7 +7,6 @@ import (
 	"fmt"
 
 	"github.com/underlay-cni/underlay/ipam"
-	"github.com/underlay-cni/underlay/ipam/block"
 )
 
 // Contents is what the agent needs of a ledger, at one moment.
@@ -17,7 +16,7 @@ type Contents struct {
 	// Attachments in the order of network, container and interface.
 	Attachments []ipam.AttachmentRecord
 	// Pools has the cluster pools by UID, also those that were deleted while this node holds blocks of them.
-	Pools map[string]block.PoolOnNode
+	Pools map[string]ipam.PoolOnNode
 	// Networks are those of SetNetworks; nil if this ledger never had any.
 	Networks map[string]ipam.NetworkState
 	// Pods in the order of their container IDs.

@@ -13,7 +13,6 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/underlay-cni/underlay/ipam"
-	"github.com/underlay-cni/underlay/ipam/block"
 )
 
 // place is an address of a tenant.
@@ -259,10 +258,10 @@ func (m *model) agree(t *rapid.T, l *Ledger) {
 }
 
 func (m *model) agreeBlocks(t *rapid.T, l *Ledger, p ipam.Pool) {
-	var want []block.BlockOnNode
+	var want []ipam.BlockOnNode
 	usage := make([]int, len(p.RangeSets))
 	for _, b := range m.blocks[p.UID] {
-		local := block.BlockOnNode{CIDR: b.CIDR, Claimed: true, Revision: b.Revision, Releasing: b.Releasing, IdleSince: b.IdleSince}
+		local := ipam.BlockOnNode{CIDR: b.CIDR, Claimed: true, Revision: b.Revision, Releasing: b.Releasing, IdleSince: b.IdleSince}
 		for a := b.CIDR.Addr(); b.CIDR.Contains(a); a = a.Next() {
 			r := m.addresses[place{p.Tenant, a}]
 			inUse := r.State == ipam.Allocated || r.State == ipam.Quarantined && !r.Expired(m.now)
@@ -284,9 +283,9 @@ func (m *model) agreeBlocks(t *rapid.T, l *Ledger, p ipam.Pool) {
 		}
 		want = append(want, local)
 	}
-	slices.SortFunc(want, func(a, b block.BlockOnNode) int { return a.CIDR.Compare(b.CIDR) })
+	slices.SortFunc(want, func(a, b ipam.BlockOnNode) int { return a.CIDR.Compare(b.CIDR) })
 	local, err := l.PoolOnNode(t.Context(), p.UID)
-	got := slices.DeleteFunc(local.Blocks, func(b block.BlockOnNode) bool {
+	got := slices.DeleteFunc(local.Blocks, func(b ipam.BlockOnNode) bool {
 		if !b.Claimed && b.InUse == 0 {
 			t.Fatalf("block %s is neither claimed nor in use", b.CIDR)
 		}

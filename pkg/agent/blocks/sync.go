@@ -203,7 +203,7 @@ func (t *Task) checkNode(ctx context.Context, r *registration) error {
 // synced is what the last sync of a pool began with.
 type synced struct {
 	pool         ipam.Pool
-	ledgerBlocks []block.BlockOnNode
+	ledgerBlocks []ipam.BlockOnNode
 	unused       []int
 	spares       int // that the node should have
 	records      []datastore.Block
@@ -257,7 +257,7 @@ func (t *Task) syncBlocks(ctx context.Context, r *registration) error {
 // block was lost, only the ledger has the block.
 func (t *Task) poolsToSync(now *state.Snapshot) (uids []string) {
 	for uid, p := range now.Ledger.Pools {
-		if slices.ContainsFunc(p.Blocks, func(b block.BlockOnNode) bool { return b.Claimed }) {
+		if slices.ContainsFunc(p.Blocks, func(b ipam.BlockOnNode) bool { return b.Claimed }) {
 			uids = append(uids, uid)
 		}
 	}

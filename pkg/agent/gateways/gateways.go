@@ -11,7 +11,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/underlay-cni/underlay/ipam/block"
+	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/ledger"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/fileutil"
@@ -86,7 +86,7 @@ func (t Task) removeGateways(ctx context.Context, bridge rtnl.Link, s *state.Top
 		}
 		// The snapshot may not have a block yet that was claimed just now.
 		local, err := t.Ledger.PoolOnNode(ctx, pool)
-		if err == nil && !slices.ContainsFunc(local.Blocks, func(b block.BlockOnNode) bool { return b.CIDR.Overlaps(a.Masked()) }) {
+		if err == nil && !slices.ContainsFunc(local.Blocks, func(b ipam.BlockOnNode) bool { return b.CIDR.Overlaps(a.Masked()) }) {
 			if err = h.DeleteAddr(bridge.Index, a.Prefix); err == nil {
 				t.Log.Info("deleted the gateway address of a block that this node no longer holds", "bridge", bridge.Name, "address", a.Prefix)
 			}
