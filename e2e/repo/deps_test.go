@@ -42,8 +42,8 @@ var layers = []struct {
 
 	{"ipam", nil, "the types of the domain have no I/O"},
 	{"ipam/client", []string{"ipam", "ipam/ledger"}, "how plugins allocate"},
-	{"ipam/ledger", []string{"ipam", "ipam/block", "pkg/link", "pkg/netns", "pkg/rtnl"},
-		"a new ledger finds in the kernel what containers have; it implements the interface of ipam/block"},
+	{"ipam/ledger", []string{"ipam", "pkg/link", "pkg/netns", "pkg/rtnl"},
+		"a new ledger finds in the kernel what containers have; plugins link it, so it knows no datastore"},
 	{"ipam/block", []string{"ipam", "ipam/datastore"}, "the block protocol has no I/O of its own, so that tests can explore it"},
 	{"ipam/datastore", []string{"ipam"}, "typed objects, the cache, the contract of backends and the fake"},
 	{"ipam/datastore/etcd", []string{"ipam/datastore"}, "a backend"},
@@ -177,6 +177,22 @@ func TestLibraries(t *testing.T) {
 		}
 		atLeast(t, "packages that import "+l.name, users, 1)
 	}
+}
+
+// TestAPIImports: a program that uses the types of the API gets no other library than apimachinery with them.
+func TestAPIImports(t *testing.T) {
+	imports := 0
+	for _, p := range allPackages(t) {
+		if p.folder() != "pkg/apis/v1alpha1" {
+			continue
+		}
+		for _, path := range p.Imports {
+			if imports++; !under(path, "k8s.io/apimachinery") {
+				t.Errorf("%s imports %s", p.folder(), path)
+			}
+		}
+	}
+	atLeast(t, "imports of the API", imports, 2)
 }
 
 // TestPluginDependencies: every linked package costs time at each ADD, to read it from
