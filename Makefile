@@ -10,7 +10,7 @@ MODULE   := github.com/underlay-cni/underlay
 # plugins/networks is for Kubernetes alone, so only the container image has it.
 MAIN_PLUGINS := $(filter-out networks underlay,$(notdir $(wildcard plugins/*)))
 PLUGINS  := $(addprefix ./plugins/,$(MAIN_PLUGINS)) ./plugins/underlay
-OTHERS   := ./pkg/cmd/underlayctl ./pkg/cmd/underlayd
+OTHERS   := ./pkg/cmd/underlayctl ./pkg/cmd/underlayd ./pkg/cmd/underlay-controller
 BIN      ?= bin
 # Build tags: TAGS=failpoint puts the failpoints of pkg/fault in.
 TAGS     ?=
@@ -354,12 +354,20 @@ test-debian: root packages ## tests of guard on the stock kernels of Debian 12 a
 HELM ?= helm
 
 .PHONY: manifest
-manifest: ## conf/kubernetes/underlay.yaml, which is the Helm chart with its defaults (HELM=path)
-	@{
-		echo '# The Helm chart with its defaults, by `make manifest`.'
+manifest: ## conf/kubernetes/underlay.yaml and crds/npwg.yaml, which are the Helm chart with its defaults (HELM=path)
+	@chart=$$($(HELM) template underlay conf/kubernetes/chart --namespace underlay --kube-version 1.37)
+	# Prints the objects whose template matches an expression of awk.
+	objects() { awk '/^---$$/ { next } /^# Source: / { wanted = '"$$1"'; if (wanted) print "---" } wanted' <<<"$$chart"; }
+	npwg='/\/(multinetworkpolicies|networkattachmentdefinitions).yaml$$/'
+	{
+		echo '# The Helm chart with its defaults, by `make manifest`. The definitions of the resources are in crds.'
 		printf 'apiVersion: v1\nkind: Namespace\nmetadata:\n  name: underlay\n  labels: {pod-security.kubernetes.io/enforce: privileged}\n'
-		$(HELM) template underlay conf/kubernetes/chart --namespace underlay --kube-version 1.37
+		objects "!$$npwg && !/\/crds.yaml$$/"
 	} > conf/kubernetes/underlay.yaml
+	{
+		echo '# Resources that other projects use, too. To delete this file deletes their objects. By `make manifest`.'
+		objects "$$npwg"
+	} > conf/kubernetes/crds/npwg.yaml
 	sed -i 's|image: .*|image: $(IMAGE)|' conf/kubernetes/cleanup.yaml
 
 # The programs and images of the cluster in which test-kubernetes runs.

@@ -48,15 +48,15 @@ func NewKubernetesCluster(t *testing.T, hosts int) (*Cluster, *testutil.APIServe
 		}
 		m.Configure(Keys{"datastore": Keys{"kubernetes": Keys{"kubeconfig": kubeconfig}}})
 	})
-	startController(t, c.Nodes[0])
+	startController(t, c.Nodes[0], kubeconfig)
 	return c, api
 }
 
 // startController starts the controller on a host. It ends with the test.
-func startController(t *testing.T, m *Node) {
+func startController(t *testing.T, m *Node, kubeconfig string) {
 	t.Helper()
-	controller := exec.Command(filepath.Join(Ours, "underlayd"), "--controller", "--config", m.ConfFile)
-	controller.Env, controller.Stderr = append(os.Environ(), m.DirEnv()...), m.Log
+	controller := exec.Command(filepath.Join(Ours, "underlay-controller"), "--kubeconfig", kubeconfig)
+	controller.Stderr = m.Log
 	if err := m.Do(controller.Start); err != nil {
 		t.Fatal(err)
 	}

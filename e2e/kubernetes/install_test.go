@@ -151,16 +151,20 @@ func alike(a, b string) bool {
 // TestInstall: the commands of the README print what it says. The pods of both nodes have addresses of one pool and reach each other.
 // Multus is not needed.
 func TestInstall(t *testing.T) {
-	const manifest = "../../conf/kubernetes/underlay.yaml"
-	committed, err := os.ReadFile(manifest)
-	if err != nil {
-		t.Fatal(err)
+	manifests := func() []byte {
+		ours, err := os.ReadFile("../../conf/kubernetes/underlay.yaml")
+		npwg, npwgErr := os.ReadFile("../../conf/kubernetes/crds/npwg.yaml")
+		if err := errors.Join(err, npwgErr); err != nil {
+			t.Fatal(err)
+		}
+		return append(ours, npwg...)
 	}
+	committed := manifests()
 	if out, err := exec.Command("make", "-C", "../..", "-s", "manifest", "HELM="+filepath.Join(*programs, "helm")).CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
-	if rendered, err := os.ReadFile(manifest); err != nil || !bytes.Equal(rendered, committed) {
-		t.Errorf("run make manifest, and commit the result (%v)", err)
+	if !bytes.Equal(manifests(), committed) {
+		t.Error("run make manifest, and commit the result")
 	}
 
 	c := newCluster(t)
@@ -231,7 +235,7 @@ func TestUninstall(t *testing.T) {
 	c.kubectl("rollout", "status", "deployment/new", "--timeout=180s")
 
 	c.script(commands(t, "conf/docs/operations/kubernetes.md", "These commands delete what is left, with all pools, networks, and NetworkAttachmentDefinitions that have this label:", "sh"))
-	left := strings.Fields(c.kubectl("get", "-f", "../../conf/kubernetes/underlay.yaml", "--ignore-not-found", "-o", "name"))
+	left := strings.Fields(c.kubectl("get", "-f", "../../conf/kubernetes/crds", "-f", "../../conf/kubernetes/underlay.yaml", "--ignore-not-found", "-o", "name"))
 	if len(left) != 2 || !strings.Contains(left[0], "multi-networkpolicies") || !strings.Contains(left[1], "network-attachment-definitions") {
 		t.Errorf("the cluster still has %q", left)
 	}

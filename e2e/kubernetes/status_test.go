@@ -85,6 +85,13 @@ func TestStatus(t *testing.T) {
 	if out := c.kubectl("get", "--raw", "/api/v1/nodes/http:n1:9142/proxy/metrics"); !strings.Contains(out, "underlay_datastore_connected 1") {
 		t.Errorf("metrics: %.500s", out)
 	}
+	leaders := 0
+	for _, n := range c.nodes { // each has one replica
+		leaders += strings.Count(c.kubectl("get", "--raw", "/api/v1/nodes/http:"+n.name+":9143/proxy/metrics"), "\nunderlay_controller_leader 1")
+	}
+	if leaders != 1 {
+		t.Errorf("%d controllers lead", leaders)
+	}
 	if out := c.kubectl("get", "--raw", "/metrics"); !strings.Contains(out, `apiserver_flowcontrol_dispatched_requests_total{flow_schema="underlay",priority_level="workload-high"}`) {
 		t.Error("the requests of agents are not those of the FlowSchema")
 	}
@@ -124,6 +131,13 @@ func TestStatus(t *testing.T) {
 	c.apply("apiVersion: v1\nkind: Pod\nmetadata: {name: late, annotations: {k8s.v1.cni.cncf.io/networks: few}}\nspec: {containers: [{name: c, image: 'registry.test/busybox:1', command: [/bin/busybox, sleep, infinity]}]}")
 	c.event("Pod/late", "PoolFull", `pool "few" has no free address`)
 
+	gateway := fmt.Sprintf(`--patch=[{"op": "add", "path": "/spec/ipv4/ranges/0/gateway", "value": %q}]`, db[0].addresses[0])
+	c.kubectl("patch", "ippool/few", "--type=json", gateway)
+	c.kubectl("wait", "--for=condition=Ready=False", "ippool/few", "network/few", "--timeout=30s")
+	c.event("IPPool/few", "GatewayInUse", fmt.Sprintf("%s by default/%s on %s", db[0].addresses[0], db[0].name, db[0].node))
+	c.kubectl("patch", "ippool/few", "--type=json", `--patch=[{"op": "remove", "path": "/spec/ipv4/ranges/0/gateway"}]`)
+	c.kubectl("wait", "--for=condition=Ready", "ippool/few", "network/few", "--timeout=30s")
+
 	i := 0
 	if db[1].node == "n2" {
 		i = 1
@@ -145,6 +159,12 @@ func (c *cluster) checkChart() {
 	}
 	if _, err := helm("upgrade", "underlay", chart, "--set=podMonitr=true"); err == nil || !strings.Contains(err.Error(), "podMonitr") {
 		c.t.Errorf("a value with a typo: %v", err)
+	}
+	out, err := helm("template", chart, "--kube-version=1.37", "--api-versions=networking.gke.io/v1,security.openshift.io/v1", "--set=k8sServiceHost=api.example")
+	for want, n := range map[string]int{"kind: ResourceQuota": 1, "scc:privileged": 1, `KUBERNETES_SERVICE_HOST, value: "api.example"`: 2, `KUBERNETES_SERVICE_PORT, value: "6443"`: 2} {
+		if strings.Count(out, want) != n {
+			c.t.Errorf("the chart does not have %q %d times: %v", want, n, err)
+		}
 	}
 	newer := c.t.TempDir()
 	c.must(os.CopyFS(newer, os.DirFS(chart)))

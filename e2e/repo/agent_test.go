@@ -74,7 +74,7 @@ func TestOneReader(t *testing.T) {
 			case !ok || !slices.Contains(calls, method.Sel.Name):
 			case f.folder == "pkg/agent/state":
 				inState++
-			case f.path != "pkg/agent/blocks/leader.go": // the work of the whole cluster, which is no task of a node
+			default:
 				t.Errorf("%s calls %s: take it from the snapshot", f.path, method.Sel.Name)
 			}
 			return true

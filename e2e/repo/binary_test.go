@@ -26,7 +26,7 @@ func TestBinaries(t *testing.T) {
 		machine   elf.Machine
 		programs  []string
 	}{
-		{"this machine", programs(t), hostMachine(t), append([]string{"underlayctl", "underlayd"}, plugins...)},
+		{"this machine", programs(t), hostMachine(t), append([]string{"underlayctl", "underlayd", "underlay-controller"}, plugins...)},
 		{"arm64", armPlugins(t), elf.EM_AARCH64, plugins},
 	} {
 		for _, program := range build.programs {

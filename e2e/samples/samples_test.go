@@ -383,11 +383,17 @@ func TestKubernetesRights(t *testing.T) {
 			"[apps] [daemonsets] [get]",
 		},
 		"ClusterRole underlay-controller": {
-			"[underlay-cni.github.io] [ippools networks ipblocks nodeendpoints nodestates] [get list watch update delete]",
-			"[underlay-cni.github.io] [ippools/status networks/status] [update patch]",
-			"[events.k8s.io] [events] [create]",
-			"[k8s.cni.cncf.io] [network-attachment-definitions] [get list watch create update delete]",
-			"[] [nodes namespaces] [get list watch]",
+			"[underlay-cni.github.io] [ippools ipblocks] [get list watch update delete]",
+			"[underlay-cni.github.io] [networks nodeendpoints nodestates] [get list watch]",
+			"[underlay-cni.github.io] [ippools/status networks/status] [update]",
+			"[] [events] [create patch]",
+			"[k8s.cni.cncf.io] [network-attachment-definitions] [list watch create update delete]",
+			"[] [nodes] [get list watch]",
+			"[] [namespaces] [list watch]",
+		},
+		"Role underlay-controller": {
+			"[coordination.k8s.io] [leases] [list create delete]",
+			"[coordination.k8s.io] [leases] [get update]",
 		},
 		"ClusterRole underlay-view": {
 			"[underlay-cni.github.io] [ippools networks ipblocks nodeendpoints nodestates bgpconfigurations] [get list watch]",

@@ -26,6 +26,7 @@ import (
 	"github.com/underlay-cni/underlay/ipam/ledger"
 	"github.com/underlay-cni/underlay/pkg/agent/blocks"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
+	"github.com/underlay-cni/underlay/pkg/controller"
 )
 
 // again is the delay before an ADD is repeated after an error with the code "try again".
@@ -70,7 +71,7 @@ func New(endpoint, dir, pool string, agents int) (_ *Crowd, err error) {
 		cache, log := datastore.NewCache(b), slog.New(slog.DiscardHandler)
 		n.store = state.New(state.Config{Ledger: l, Log: log, Cache: cache, Node: datastore.NodeID(name)})
 		n.Task, err = blocks.New(blocks.Config{Backend: b, State: n.store, Ledger: l, Node: datastore.NodeID(name), Hostname: name, StateFile: filepath.Join(home, "node.json"),
-			Log: log, Leader: blocks.NewLeader(b, cache, log, nil)})
+			Log: log, Lead: controller.New(controller.Config{Backend: b, Log: log}).Run})
 		if err != nil {
 			return nil, err
 		}

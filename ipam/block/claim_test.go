@@ -441,7 +441,7 @@ func TestDeleteExpired(t *testing.T) {
 	leader := NewLeader(c.nodes[0].Datastore, func() map[string]ipam.Pool { return map[string]ipam.Pool{uid: c.pool.Pool} })
 	leader.Now = func() time.Time { return c.now }
 	for after, want := range []int{2, 1} {
-		if err := leader.DeleteExpired(t.Context(), reserved, 100); err != nil {
+		if _, err := leader.DeleteExpired(t.Context(), reserved, 100); err != nil {
 			t.Error(err)
 		}
 		if n := len(c.records()); n != want {

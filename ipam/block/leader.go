@@ -13,7 +13,7 @@ import (
 // reclaimTimeout is how long a removed node keeps its blocks, in case it was removed by mistake.
 const reclaimTimeout = 10 * time.Minute
 
-// Leader releases the blocks of removed nodes, and deletes expired reservations. Only one agent runs it at a time, but underlayctl may
+// Leader releases the blocks of removed nodes, and deletes expired reservations. Only one controller runs it at a time, but underlayctl may
 // call RemoveNode concurrently. That is safe because each write is a compare-and-swap.
 type Leader struct {
 	Datastore Datastore
@@ -36,15 +36,14 @@ func NewLeader(d Datastore, pools func() map[string]ipam.Pool) *Leader {
 
 // RemoveNode releases the blocks of a removed node. off: the node is known to be switched off; then RemoveNode releases them immediately.
 // Otherwise it first sets ReleaseRequestedAt, and releases those that are unchanged after ten minutes: a node that is alive clears the
-// field. Call it regularly for each unregistered node that still holds blocks, because delayed claims of that node may still arrive.
-func (l *Leader) RemoveNode(ctx context.Context, node datastore.NodeID, off bool) error {
+// field. Call it again at next, unless that is zero, and whenever the blocks of the node change: delayed claims may still arrive.
+func (l *Leader) RemoveNode(ctx context.Context, node datastore.NodeID, off bool) (next time.Time, errs error) {
 	records, err := l.Datastore.Blocks(ctx, datastore.Selector{Node: node})
 	if invalid := (*datastore.InvalidObject)(nil); err != nil && !errors.As(err, &invalid) {
-		return err
+		return next, err
 	}
 	// Delete old entries: their records were deleted, or have another revision by now.
 	maps.DeleteFunc(l.requestedAt, func(_ int64, since time.Time) bool { return elapsed(l.Now(), since, 24*time.Hour) })
-	var errs error
 	for _, r := range records {
 		var err error
 		since, known := l.requestedAt[r.Revision]
@@ -61,17 +60,29 @@ func (l *Leader) RemoveNode(ctx context.Context, node datastore.NodeID, off bool
 		case !known:
 			l.requestedAt[r.Revision] = l.Now()
 		}
+		if since, waits := l.requestedAt[r.Revision]; waits {
+			next = earlier(next, since.Add(reclaimTimeout))
+		}
 		errs = errors.Join(errs, err)
 		if isUnavailable(err) {
 			break
 		}
 	}
-	return errs
+	return next, errs
+}
+
+// earlier returns the earlier of two times. The first may be zero for none.
+func earlier(a, b time.Time) time.Time {
+	if a.IsZero() || b.Before(a) {
+		return b
+	}
+	return a
 }
 
 // DeleteExpired deletes at most limit blocks reserved for longer than their pool's StickyFor, counted from when DeleteExpired first read
-// the record: ReservedAt may be wrong, because the clocks of hosts may be wrong after a boot. Call it regularly with all records.
-func (l *Leader) DeleteExpired(ctx context.Context, records []datastore.Block, limit int) (errs error) {
+// the record: ReservedAt may be wrong, because the clocks of hosts may be wrong after a boot. Call it with all records
+// whenever they change, and at next, unless that is zero.
+func (l *Leader) DeleteExpired(ctx context.Context, records []datastore.Block, limit int) (next time.Time, errs error) {
 	pools, before := l.Pools(), l.reservedSince
 	l.reservedSince = make(map[int64]time.Time)
 	for _, r := range records {
@@ -85,6 +96,7 @@ func (l *Leader) DeleteExpired(ctx context.Context, records []datastore.Block, l
 		}
 		l.reservedSince[r.Revision] = since
 		if limit <= 0 || !elapsed(l.Now(), since, p.StickyFor) {
+			next = earlier(next, since.Add(p.StickyFor))
 			continue
 		}
 		limit--
@@ -96,5 +108,5 @@ func (l *Leader) DeleteExpired(ctx context.Context, records []datastore.Block, l
 			errs = errors.Join(errs, err)
 		}
 	}
-	return errs
+	return next, errs
 }

@@ -29,7 +29,12 @@ type Cache struct {
 	nodeStates  selection[NodeState]
 	ctx         context.Context // of Run; nil while it does not run
 	running     sync.WaitGroup
-	subscribers []chan struct{}
+	subscribers []subscriber
+}
+
+type subscriber struct {
+	trigger chan struct{}
+	all     bool // see SubscribeAll
 }
 
 // NewCache returns a cache that is empty until Run is called.
@@ -178,20 +183,29 @@ func (c *Cache) Status() CacheStatus {
 // Subscribe returns a channel that receives a value after objects or the status of the cache have changed. Several changes
 // may be combined in one value. Some changes send none, because all nodes would wake up for them: that of the status of a
 // pool or a network, but for its VNI, and that of InUse of a block, unless the block is selected by its node.
-func (c *Cache) Subscribe() <-chan struct{} {
+func (c *Cache) Subscribe() <-chan struct{} { return c.subscribe(false) }
+
+// SubscribeAll is Subscribe for every change. It is for the controller.
+func (c *Cache) SubscribeAll() <-chan struct{} { return c.subscribe(true) }
+
+func (c *Cache) subscribe(all bool) <-chan struct{} {
 	trigger := make(chan struct{}, 1)
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.subscribers = append(c.subscribers, trigger)
+	c.subscribers = append(c.subscribers, subscriber{trigger, all})
 	return trigger
 }
 
-func (c *Cache) notify() {
+// notify reports a change. One that is not significant is only for SubscribeAll.
+func (c *Cache) notify(significant bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for _, trigger := range c.subscribers {
+	for _, s := range c.subscribers {
+		if !significant && !s.all {
+			continue
+		}
 		select {
-		case trigger <- struct{}{}:
+		case s.trigger <- struct{}{}:
 		default:
 		}
 	}
@@ -248,7 +262,7 @@ func (c *collection[T]) listAndWatch(ctx context.Context) {
 			return
 		}
 		c.replace(l, err)
-		c.cache.notify()
+		c.cache.notify(true)
 		if err == nil {
 			c.watch(ctx, l.Revision)
 		}
@@ -265,8 +279,8 @@ func (c *collection[T]) listAndWatch(ctx context.Context) {
 // watch applies changes until the objects must be listed again.
 func (c *collection[T]) watch(ctx context.Context, revision int64) {
 	_ = c.cache.backend.Watch(ctx, c.kind, c.selector, revision, func(events []Event, _ int64) error {
-		if c.apply(events) {
-			c.cache.notify()
+		if len(events) > 0 {
+			c.cache.notify(c.apply(events))
 		}
 		return nil
 	})

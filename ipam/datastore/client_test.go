@@ -146,7 +146,7 @@ func TestAllocateVNI(t *testing.T) {
 	b := datastoretest.PutNetwork(t, c, "b", "type: Segment")
 	_, err := c.AllocateVNI(ctx, b, 11, 11)
 	wantError(t, err, "spec.segment.vni: all of 11 to 11 are in use")
-	if b, err = c.AllocateVNI(ctx, b, 10, 12); err != nil || b.VNI() != 10 {
+	if b, err = c.AllocateVNI(ctx, b, 10, 11); err != nil || b.VNI() != 10 {
 		t.Errorf("VNI %d, %v, want 10", b.VNI(), err)
 	}
 	// A network from a newer version keeps its VNI.

@@ -127,6 +127,9 @@ type Backend interface {
 	Close() error
 }
 
+// SessionTTL is how long an agent or a controller that was cut off keeps its sessions.
+const SessionTTL = 15 * time.Second
+
 // Session is a lock that this process holds.
 type Session interface {
 	// Context returns a context that ends with the session. The cause is ErrSessionLost, unless Close was called.

@@ -3,6 +3,8 @@ package datastore
 import (
 	"cmp"
 	"context"
+	"crypto/sha256"
+	"encoding/binary"
 	"fmt"
 	"slices"
 
@@ -217,8 +219,9 @@ func (c Client) segments(ctx context.Context) (map[int]string, error) {
 	return out, err
 }
 
-// AllocateVNI writes the lowest unused VNI from first to last into the status of a network, if it has none or if it was
-// given that of another network.
+// AllocateVNI writes an unused VNI from first to last into the status of a network, if it has none or if it was given that
+// of another network. The search begins at a hash of the name, so a network that is restored without its status gets its VNI
+// again, unless that was another one's.
 func (c Client) AllocateVNI(ctx context.Context, n Network, first, last int) (Network, error) {
 	segments, err := c.segments(ctx)
 	if err != nil {
@@ -240,11 +243,8 @@ func (c Client) AllocateVNI(ctx context.Context, n Network, first, last int) (Ne
 		if n.VNI() != 0 && !taken {
 			break
 		}
-		vni := first
-		for used[vni] || segments[vni] != "" {
-			vni++
-		}
-		if vni > last {
+		vni := n.freeVNI(first, last, used, segments)
+		if vni == 0 {
 			return Network{}, ipam.FieldErrorf(n.vniPath(), "all of %d to %d are in use; set another one", first, last)
 		}
 		n.Status.VNI = v1alpha1.VNI(vni)
@@ -253,4 +253,19 @@ func (c Client) AllocateVNI(ctx context.Context, n Network, first, last int) (Ne
 		}
 	}
 	return n, nil
+}
+
+// freeVNI returns a VNI from first to last that no other network and no segment has; 0 if there is none.
+func (n Network) freeVNI(first, last int, used map[int]bool, segments map[int]string) int {
+	hash, size := sha256.Sum256([]byte(n.Name)), last-first+1
+	start := int(binary.BigEndian.Uint32(hash[:]) % uint32(size))
+	for i := range size {
+		vni := first + (start+i)%size
+		// A segment that has the VNI of this name, and no network, is this network's from before a restore.
+		own := i == 0 && n.Spec.Type == v1alpha1.NetworkSegment
+		if !used[vni] && (segments[vni] == "" || own) {
+			return vni
+		}
+	}
+	return 0
 }

@@ -54,6 +54,7 @@ import (
 	"github.com/underlay-cni/underlay/pkg/agent/segments"
 	"github.com/underlay-cni/underlay/pkg/agent/server"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
+	"github.com/underlay-cni/underlay/pkg/controller"
 	"github.com/underlay-cni/underlay/pkg/link"
 )
 
@@ -110,7 +111,7 @@ func Run(ctx context.Context, c config.Config, pluginDir string, log *slog.Logge
 		Registry: a.metrics, Pending: a.pending}
 	policies := a.addHostTasks()
 	if c.Datastore != nil {
-		err = a.addClusterTasks(backend, cache)
+		err = a.addClusterTasks(backend)
 	}
 	if err == nil && c.Datastore != nil && c.Datastore.Kubernetes != nil {
 		err = a.addKubernetesTasks(&policies)
@@ -163,14 +164,14 @@ func (a *agent) addHostTasks() enforcer.Config {
 }
 
 // addClusterTasks adds the tasks of a node with a datastore.
-func (a *agent) addClusterTasks(backend datastore.Backend, cache *datastore.Cache) error {
+func (a *agent) addClusterTasks(backend datastore.Backend) error {
 	onKubernetes := a.Datastore.Kubernetes != nil
-	var leader *blocks.Leader
-	if !onKubernetes { // else the controller leads
-		leader = blocks.NewLeader(backend, cache, a.log, nil)
+	var lead func(context.Context, string, func() time.Duration) error
+	if !onKubernetes { // else underlay-controller leads
+		lead = controller.New(controller.Config{Backend: backend, Log: a.log}).Run
 	}
 	member, err := blocks.New(blocks.Config{
-		Backend: backend, State: a.state, Leader: leader, Ledger: a.ledger, Node: a.Node, Hostname: a.Hostname, StateFile: a.StateFile(),
+		Backend: backend, State: a.state, Lead: lead, Ledger: a.ledger, Node: a.Node, Hostname: a.Hostname, StateFile: a.StateFile(),
 		Log: a.log, Registry: a.metrics, Notify: func(e block.EventType, b datastore.BlockSpec) { a.events.Add(blockEvent(a.Node, e, b)) },
 	})
 	if err != nil {

@@ -172,7 +172,8 @@ func freeBlocks(cmd *cobra.Command, c datastore.Client, node datastore.NodeID) e
 		}
 		pools[p.UID] = loaded
 	}
-	return block.NewLeader(c, func() map[string]ipam.Pool { return pools }).RemoveNode(cmd.Context(), node, true)
+	_, err = block.NewLeader(c, func() map[string]ipam.Pool { return pools }).RemoveNode(cmd.Context(), node, true)
+	return err
 }
 
 func (a *app) nodeStartOffline() *cobra.Command {

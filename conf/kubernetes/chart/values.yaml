@@ -16,6 +16,17 @@ multusCRDs: true
 # vxlan, or of type macvlan or ipvlan with services.
 primaryNetwork: ""
 
+# The address of the API server, for a cluster in which the Service kubernetes does not work before underlay does, or
+# kube-proxy starts later. By default, the agents and the controller use that Service.
+k8sServiceHost: ""
+k8sServicePort: 6443
+
+# The lowest level that the agents and the controller log: debug, info, warn or error.
+logLevel: info
+
+# One controller leads, and the others wait. With podMonitor, each needs a node of its own.
+controllerReplicas: 2
+
 # Keys of underlayd.json for all nodes, such as interfaces: {lan: {match: "eth1|enp3s0"}}.
 config: {}
 
@@ -25,8 +36,9 @@ nodeSelector: {kubernetes.io/os: linux}
 # Further tolerations of the controller, for clusters in which all nodes have taints. The agents tolerate every taint.
 tolerations: []
 
-# For the Prometheus operator: a PodMonitor, with which the agents serve their metrics by HTTP at port 9142 of the nodes, and
-# a PrometheusRule. The operator may select them by labels, such as {release: kube-prometheus-stack}.
+# For the Prometheus operator: a PodMonitor, with which the agents serve their metrics by HTTP at port 9142 of the nodes and
+# the controllers at 9143, and a PrometheusRule.
+# The operator may select them by labels, such as {release: kube-prometheus-stack}.
 podMonitor: false
 prometheusRule: false
 monitoringLabels: {}

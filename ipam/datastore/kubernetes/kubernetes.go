@@ -10,6 +10,8 @@ import (
 	"maps"
 	"net"
 	"net/http"
+	"os"
+	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
@@ -80,7 +82,7 @@ func (c Config) REST() (*rest.Config, error) {
 	if err != nil {
 		return nil, fmt.Errorf("kubernetes: %w", err)
 	}
-	conf.UserAgent = "underlayd"
+	conf.UserAgent = filepath.Base(os.Args[0])
 	// The default is 5 requests a second: the API server limits clients by itself.
 	conf.QPS, conf.Burst = 100, 200
 	// Detect a server that does not respond after 8 seconds instead of 45.

@@ -231,7 +231,7 @@ func TestAllocatedVNI(t *testing.T) {
 	for _, name := range []string{"a", "b"} {
 		write("POST", path, name, spec, "")
 	}
-	n, err := c.AllocateVNI(t.Context(), read("a"), 4096, 4100)
+	n, err := c.AllocateVNI(t.Context(), read("a"), 4096, 4096)
 	if err != nil || n.VNI() != 4096 {
 		t.Fatalf("%+v, %v", n, err)
 	}
@@ -242,7 +242,7 @@ func TestAllocatedVNI(t *testing.T) {
 	if got := read("a"); got.VNI() != n.VNI() {
 		t.Errorf("after it was replaced: %+v, want %+v", got, n)
 	}
-	if b, err := c.AllocateVNI(t.Context(), read("b"), 4096, 4100); err != nil || b.VNI() != 4097 {
+	if b, err := c.AllocateVNI(t.Context(), read("b"), 4096, 4097); err != nil || b.VNI() != 4097 {
 		t.Errorf("the other network has %+v, %v", b, err)
 	}
 	write("PUT", path+"/a", "a", `{"ipam":{"pool":"pods"},"type":"HostGW"}`, fmt.Sprint(read("a").Revision))

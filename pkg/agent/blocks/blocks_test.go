@@ -28,6 +28,7 @@ import (
 	"github.com/underlay-cni/underlay/ipam/ledger"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
+	"github.com/underlay-cni/underlay/pkg/controller"
 	"github.com/underlay-cni/underlay/pkg/testutil"
 )
 
@@ -50,7 +51,7 @@ func newTask(t *testing.T, b datastore.Backend, name, dir string, log *slog.Logg
 	cache, l := datastore.NewCache(b), newLedger(dir)
 	store := state.New(state.Config{Ledger: l, Log: log, Cache: cache, Node: datastore.NodeID(name)})
 	task, err := New(Config{Backend: b, State: store, Ledger: l, Node: datastore.NodeID(name), Hostname: name, StateFile: filepath.Join(dir, "node.json"),
-		Log: log, Leader: NewLeader(b, cache, log, nil)})
+		Log: log, Lead: controller.New(controller.Config{Backend: b, Log: log}).Run})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -262,37 +263,6 @@ func TestDeletePool(t *testing.T) {
 	eventually(t, "deleted", func() bool { _, err := n.Client.Pool(t.Context(), "lan"); return errors.Is(err, datastore.ErrNotFound) })
 }
 
-// TestInvalidNode: the leader does not release the blocks of a node whose record it cannot decode.
-func TestInvalidNode(t *testing.T) {
-	t.Parallel()
-	b, ctx := datastoretest.NewFake(), t.Context()
-	createPool(t, b, "lan", "192.0.2.0/29", v1alpha1.PoolFlat)
-	if _, err := b.Create(ctx, datastore.Object{Kind: datastore.NodeKind, Meta: datastore.Meta{Name: "newer"}, Spec: []byte(`{"addresses":"none"}`)}); err != nil {
-		t.Fatal(err)
-	}
-	c := datastore.Client{Backend: b}
-	p, err := c.Pool(ctx, "lan")
-	if err != nil {
-		t.Fatal(err)
-	}
-	blocks := map[datastore.NodeID]netip.Prefix{"newer": netip.MustParsePrefix("192.0.2.2/32"), "removed": netip.MustParsePrefix("192.0.2.3/32")}
-	for node, cidr := range blocks {
-		if _, err := c.CreateBlock(ctx, datastore.BlockSpec{Pool: p.UID, PoolName: p.Name, CIDR: cidr, Node: node}); err != nil {
-			t.Fatal(err)
-		}
-	}
-	start(t, b, "n1", t.TempDir())
-	requested := func(node datastore.NodeID) bool {
-		r, err := c.Block(ctx, p.Name, blocks[node])
-		return err == nil && !r.ReleaseRequestedAt.IsZero()
-	}
-	eventually(t, "requested from the removed node", func() bool { return requested("removed") })
-	time.Sleep(100 * time.Millisecond) // the order of the nodes is random
-	if requested("newer") {
-		t.Error("the leader requested the block of a node whose record is invalid")
-	}
-}
-
 // TestUnusedPool: a node that does not use a pool lists its blocks only once.
 func TestUnusedPool(t *testing.T) {
 	t.Parallel()
@@ -460,8 +430,8 @@ func TestSessionExists(t *testing.T) {
 		for _, tt := range []struct {
 			lasts    time.Duration
 			connects bool
-		}{{2 * sessionTTL, true}, {2 * twinTimeout, false}} {
-			other, err := b.OpenSession(t.Context(), "node/n1", "other", sessionTTL, func(string) bool { return true })
+		}{{2 * datastore.SessionTTL, true}, {2 * twinTimeout, false}} {
+			other, err := b.OpenSession(t.Context(), "node/n1", "other", datastore.SessionTTL, func(string) bool { return true })
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -598,44 +568,14 @@ func TestLedgerLost(t *testing.T) {
 	}
 }
 
-// TestPoolStatus: the status of a pool is written when it has changed much, and then causes no sync of blocks.
+// TestPoolStatus: a new status of a pool causes no sync of blocks.
 func TestPoolStatus(t *testing.T) {
 	t.Parallel()
-	old := v1alpha1.IPPoolStatus{Usable: 200, Free: 100, Nodes: 50}
-	for now, want := range map[*v1alpha1.IPPoolStatus]bool{
-		{Usable: 200, Free: 94, Nodes: 53}:  true,
-		{Usable: 200, Free: 93, Nodes: 50}:  false,
-		{Usable: 200, Free: 100, Nodes: 46}: false,
-		{Usable: 201, Free: 100, Nodes: 50}: false,
-	} {
-		if isSimilar(*now, old) != want {
-			t.Errorf("%+v is similar to %+v: %t, want %t", now, old, !want, want)
-		}
-	}
-
-	// With "required", reserved addresses are not free.
-	reserved := []datastore.Block{{BlockSpec: datastore.BlockSpec{CIDR: netip.MustParsePrefix("192.0.2.9/32"), Owner: "default/web-5d8f"}}}
-	for sticky, free := range map[string]int64{"Preferred": 5, "Required": 4} {
-		p := datastoretest.Pool("lan", "ipv4: {ranges: [{subnet: 192.0.2.8/29, gateway: 192.0.2.14}]}, sticky: "+sticky)
-		if got := poolStatus(p, reserved).Free; got != free {
-			t.Errorf("%s: %d addresses are free, want %d", sticky, got, free)
-		}
-	}
-
-	// A quota counts whole blocks, also the addresses that no container can have.
-	held := []datastore.Block{{BlockSpec: datastore.BlockSpec{CIDR: netip.MustParsePrefix("192.0.2.0/26"), Node: "n1"}}}
-	for quota, free := range map[int64]int64{64: 0, 127: 0, 128: 64, 0: 183} {
-		p := datastoretest.Pool("pods", fmt.Sprintf("mode: Routed, ipv4: {ranges: [{subnet: 192.0.2.0/24}]}, quota: {total: %d}", quota))
-		if got := poolStatus(p, held).Free; got != free {
-			t.Errorf("quota %d: %d addresses are free, want %d", quota, got, free)
-		}
-	}
-
 	synctest.Test(t, func(t *testing.T) {
 		b := datastoretest.NewFake()
 		createPool(t, b, "lan", "192.0.2.0/24", v1alpha1.PoolFlat)
 		n := newTask(t, b, "n1", t.TempDir(), slog.New(slog.DiscardHandler))
-		n.Leader = nil
+		n.Lead = nil
 		n.State.Add(n)
 		defer testutil.RunTasks(t, n.State)()
 		for i := range 2 {
@@ -670,34 +610,6 @@ func TestPoolMetrics(t *testing.T) {
 		}
 		if got := promtest.CollectAndCount(poolMetrics{n.Task}); got != want {
 			t.Errorf("node %d reports %d metrics of a pool, want %d", i, got, want)
-		}
-	}
-}
-
-// elections sends the result of each attempt to become the leader.
-type elections struct {
-	datastore.Backend
-	results chan error
-}
-
-func (e elections) OpenSession(ctx context.Context, name, holder string, ttl time.Duration, takeOver func(string) bool) (datastore.Session, error) {
-	s, err := e.Backend.OpenSession(ctx, name, holder, ttl, takeOver)
-	e.results <- err
-	return s, err
-}
-
-// TestControllers: of two controllers on one host, only one leads.
-func TestControllers(t *testing.T) {
-	t.Parallel()
-	b := elections{datastoretest.NewFake(), make(chan error, 100)}
-	for i := range 2 {
-		l := NewLeader(b, datastore.NewCache(b), slog.New(slog.DiscardHandler), nil)
-		ctx, cancel := context.WithCancel(t.Context())
-		ended := make(chan struct{})
-		go func() { defer close(ended); l.Run(ctx, "h1") }()
-		t.Cleanup(func() { cancel(); <-ended })
-		if err := <-b.results; (i == 0) != (err == nil) || i == 1 && !errors.Is(err, datastore.ErrSessionExists) {
-			t.Errorf("controller %d: %v", i, err)
 		}
 	}
 }

@@ -31,8 +31,7 @@ func newMetrics(r prometheus.Registerer) metrics {
 	return m
 }
 
-// poolReporters is the number of nodes that report the metrics of pools: several, since one may be off. On Kubernetes the leader serves no
-// metrics.
+// poolReporters is the number of nodes that report the metrics of pools: several, since one may be off.
 const poolReporters = 3
 
 var (

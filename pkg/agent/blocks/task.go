@@ -3,7 +3,7 @@
 //
 //   - While the datastore cannot be reached, the ledger goes on with the blocks that it has.
 //   - One agent at a time runs with a node's identity: it holds the session "node/<ID>". Without the session nothing is claimed.
-//   - The agent that holds the session "leader" runs the tasks of the whole cluster. On Kubernetes that is a controller.
+//   - The agent that holds the session "leader" also runs the controller. On Kubernetes that is a program of its own.
 package blocks
 
 import (
@@ -32,8 +32,9 @@ import (
 )
 
 const (
-	// sessionTTL is how long an agent that was cut off keeps its sessions.
-	sessionTTL = 15 * time.Second
+	// electionInterval is how often an agent tries to become the leader; electionPerNode is added for each node, so that the
+	// datastore gets about as many requests in a large cluster.
+	electionInterval, electionPerNode = 10 * time.Second, 20 * time.Millisecond
 	// twinTimeout is when an agent stops trying to connect because another one runs with its identity. Otherwise it would take over the
 	// blocks that containers of the other host use, as soon as that host is cut off.
 	twinTimeout = time.Minute
@@ -64,8 +65,8 @@ type Config struct {
 	Notify func(block.EventType, datastore.BlockSpec)
 	// Registry takes the metrics; nil for none.
 	Registry prometheus.Registerer
-	// Leader is nil if another process leads.
-	Leader *Leader
+	// Lead is Run of a controller.Controller, which runs while this node is connected; nil if another program leads.
+	Lead func(ctx context.Context, holder string, interval func() time.Duration) error
 }
 
 // Task makes this node a member of the cluster; see the package comment.
@@ -228,7 +229,7 @@ func (t *Task) stayConnected(ctx context.Context) {
 		} else if twinSince.IsZero() {
 			twinSince = time.Now()
 		}
-		// After a reboot, the session of the former agent ends within sessionTTL.
+		// After a reboot, the session of the former agent ends within datastore.SessionTTL.
 		if time.Since(began) > maxDelay || twin {
 			delay = minDelay
 		}
@@ -274,10 +275,10 @@ func (t *Task) connect(ctx context.Context) error {
 		}
 	}
 	if t.session == nil || t.session.Context().Err() != nil {
-		t.session, err = t.Backend.OpenSession(ctx, "node/"+string(t.Node), holder, sessionTTL, func(other string) bool { return other == holder })
+		t.session, err = t.Backend.OpenSession(ctx, "node/"+string(t.Node), holder, datastore.SessionTTL, func(other string) bool { return other == holder })
 	}
 	if errors.Is(err, datastore.ErrSessionExists) {
-		return fmt.Errorf(`another agent is running with the same node identity, %s: %w; if it is on another machine, set "node" in the underlayd.json of one of them; after a reboot this passes within %v`, t.Node, err, sessionTTL)
+		return fmt.Errorf(`another agent is running with the same node identity, %s: %w; if it is on another machine, set "node" in the underlayd.json of one of them; after a reboot this passes within %v`, t.Node, err, datastore.SessionTTL)
 	}
 	if err != nil {
 		return err
@@ -290,9 +291,9 @@ func (t *Task) connect(ctx context.Context) error {
 		}
 		t.setErr(nil)
 		t.Log.Info("connected to the datastore", "node", t.Node)
-		if t.Leader != nil {
+		if t.Lead != nil {
 			group.Go(func() error {
-				return t.Leader.lead(ctx, holder, func() time.Duration { return electionInterval + electionPerNode*time.Duration(len(t.cluster().Nodes)) })
+				return t.Lead(ctx, holder, func() time.Duration { return electionInterval + electionPerNode*time.Duration(len(t.cluster().Nodes)) })
 			})
 		}
 		return t.syncBlocks(ctx, r)

@@ -114,7 +114,7 @@ func (r *Resolver) config(ctx context.Context, s nad.NetworkSelectionElement, po
 	if err := runtime.DefaultUnstructuredConverter.FromUnstructured(o.(*unstructured.Unstructured).Object, &definition); err != nil {
 		return "", err
 	}
-	network := kube.NetworkOf(&definition)
+	network := netconf.NetworkOf(&definition)
 	switch {
 	case network == "" && (namespace == podNamespace || namespace == metav1.NamespaceDefault):
 		return definition.Spec.Config, nil

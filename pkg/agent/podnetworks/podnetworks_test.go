@@ -19,6 +19,7 @@ import (
 	"github.com/underlay-cni/underlay/pkg/agent/kube/kubetest"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/agent/state/statetest"
+	"github.com/underlay-cni/underlay/pkg/netconf"
 )
 
 // TestPodNetworks: each network of a pod has an interface of its own, which is not that of the primary network.
@@ -72,7 +73,7 @@ func TestConfig(t *testing.T) {
 	}
 	client := fake.NewSimpleDynamicClientWithCustomListKinds(runtime.NewScheme(), map[schema.GroupVersionResource]string{kube.DefinitionResource: "NetworkAttachmentDefinitionList"})
 	for _, d := range []*unstructured.Unstructured{
-		definition("tenant-a", "lan", map[string]any{kube.NetworkLabel: "lan"}), definition("tenant-a", "copy", map[string]any{kube.NetworkLabel: "lan"}),
+		definition("tenant-a", "lan", map[string]any{netconf.NetworkLabel: "lan"}), definition("tenant-a", "copy", map[string]any{netconf.NetworkLabel: "lan"}),
 		definition("tenant-a", "own", nil), definition("default", "shared", nil),
 	} {
 		if _, err := client.Resource(kube.DefinitionResource).Namespace(d.GetNamespace()).Create(t.Context(), d, metav1.CreateOptions{}); err != nil {

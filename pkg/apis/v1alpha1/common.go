@@ -56,6 +56,10 @@ type Port int32
 // ConditionReady is the type of the condition which says that pods can use an IPPool or a Network.
 const ConditionReady = "Ready"
 
+// ConditionRemovedAddressesInUse is the type and the reason of a condition that an IPPool has while containers use addresses
+// which a change has taken from it.
+const ConditionRemovedAddressesInUse = "RemovedAddressesInUse"
+
 // Reasons of ConditionReady.
 const (
 	// ReasonReady is the only reason with the status True.
@@ -68,6 +72,8 @@ const (
 	ReasonOverlap = "Overlap"
 	// ReasonQuotaTooSmall: the quota of a pool is less than one block of each family.
 	ReasonQuotaTooSmall = "QuotaTooSmall"
+	// ReasonGatewayInUse: a gateway of a pool is the address of a running container.
+	ReasonGatewayInUse = "GatewayInUse"
 	// ReasonPoolNotReady: the pool of a network is missing, is not ready, or does not fit the network.
 	ReasonPoolNotReady = "PoolNotReady"
 	// ReasonVNIPending: no VNI has been allocated yet.

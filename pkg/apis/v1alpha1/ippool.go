@@ -263,7 +263,14 @@ type IPPoolStatus struct {
 	// +optional
 	Nodes int32 `json:"nodes"`
 
-	// Conditions has the type Ready, which is True if containers get addresses of the pool.
+	// Addresses has the intervals that the pool allocates from, and former ones in which nodes still hold blocks. By them, the
+	// controller tells an address that was removed from one that a pod has requested outside of the ranges.
+	// +listType=atomic
+	// +optional
+	Addresses []string `json:"addresses,omitempty"`
+
+	// Conditions has the type Ready, which is True if containers get addresses of the pool. RemovedAddressesInUse is there
+	// while containers use addresses that the pool no longer has, and names them.
 	// +kubebuilder:validation:MaxItems=8
 	// +listType=map
 	// +listMapKey=type

@@ -13,8 +13,12 @@ import metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 // +kubebuilder:printcolumn:name=Pool,type=string,JSONPath=`.spec.ipam.pool`
 // +kubebuilder:printcolumn:name=Parent,type=string,JSONPath=`.spec.*.parent`
 // +kubebuilder:printcolumn:name=VNI,type=integer,JSONPath=`.status.vni`
+// +kubebuilder:printcolumn:name=Nodes,type=integer,JSONPath=`.status.nodes`
+// +kubebuilder:printcolumn:name=Ready nodes,type=integer,JSONPath=`.status.readyNodes`
 // +kubebuilder:printcolumn:name=Ready,type=string,JSONPath=`.status.conditions[?(@.type=="Ready")].status`
 // +kubebuilder:printcolumn:name=Reason,type=string,JSONPath=`.status.conditions[?(@.type=="Ready")].reason`
+// +kubebuilder:printcolumn:name=Outdated pods,type=integer,JSONPath=`.status.outdatedPods`,priority=1
+// +kubebuilder:printcolumn:name=Message,type=string,JSONPath=`.status.conditions[?(@.type=="Ready")].message`,priority=1
 // +kubebuilder:printcolumn:name=Tenant,type=string,JSONPath=`.spec.tenant`,priority=1
 // +kubebuilder:printcolumn:name=Age,type=date,JSONPath=`.metadata.creationTimestamp`
 // +kubebuilder:validation:XValidation:rule="size(self.metadata.name) <= 63",message="metadata.name must have at most 63 characters"
@@ -351,7 +355,7 @@ type NetworkStatus struct {
 	// +optional
 	VNI VNI `json:"vni,omitempty"`
 
-	// Nodes is the number of nodes that the network selects.
+	// Nodes is the number of nodes that the network selects, and that have reported on this generation of it.
 	// +optional
 	Nodes int32 `json:"nodes"`
 

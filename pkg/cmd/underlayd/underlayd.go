@@ -77,16 +77,12 @@ func (a *app) with(f func(context.Context, config.Config) error) func(*cobra.Com
 
 func (a *app) rootCommand() *cobra.Command {
 	var install string
-	var controller bool
 	root := &cobra.Command{
 		Use:   "underlayd",
 		Short: "Run the agent of this node",
 		Args:  cobra.NoArgs, SilenceErrors: true, SilenceUsage: true,
 		CompletionOptions: cobra.CompletionOptions{DisableDefaultCmd: true},
 		RunE: a.with(func(ctx context.Context, c config.Config) error {
-			if controller {
-				return runController(ctx, c, a.log)
-			}
 			if install != "" {
 				if err := agent.Install(install); err != nil {
 					return fmt.Errorf("install: %w", err)
@@ -99,7 +95,6 @@ func (a *app) rootCommand() *cobra.Command {
 	root.PersistentFlags().TextVar(&a.level, "log-level", slog.LevelInfo, "lowest `level` that is logged: debug, info, warn or error")
 	root.Flags().StringVar(&install, "install", "",
 		"first copy the plugins of the container image to a `folder`; the agent ends when they are deleted, so that it is started again")
-	root.Flags().BoolVar(&controller, "controller", false, "run the controller of a Kubernetes cluster instead of the agent of a node")
 	root.AddCommand(a.checkCommand(), a.cleanCommand(), &cobra.Command{
 		Use:   "remove",
 		Short: "Remove the routes, VXLAN devices and nftables table of the agent from the host, and withdraw its BGP routes",

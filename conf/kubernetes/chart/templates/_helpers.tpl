@@ -4,7 +4,13 @@
 {{- $metrics := ternary (dict "metricsListen" "0.0.0.0:9142") dict .Values.podMonitor }}
 {{- merge (deepCopy .Values.config) $metrics (dict "cniConfDir" .Values.cniConfDir "primaryNetwork" .Values.primaryNetwork "datastore" (dict "kubernetes" (dict "namespace" .Release.Namespace))) | toJson }}
 {{- end }}
-{{- define "underlay.configVolume" }}downwardAPI: {items: [{path: underlayd.json, fieldRef: {fieldPath: "metadata.annotations['underlay-cni.github.io/underlayd.json']"}}]}{{ end }}
+{{- /* Entries of env by which client-go finds the API server without the Service kubernetes. */}}
+{{- define "underlay.apiServer" }}
+{{- with .Values.k8sServiceHost }}
+- {name: KUBERNETES_SERVICE_HOST, value: {{ quote . }}}
+- {name: KUBERNETES_SERVICE_PORT, value: {{ quote $.Values.k8sServicePort }}}
+{{- end }}
+{{- end }}
 {{- /* "true" if the chart installs a CustomResourceDefinition, which Multus brings, too, and none exists of another owner; else "". */}}
 {{- define "underlay.ownsCRD" }}
 {{- $existing := lookup "apiextensions.k8s.io/v1" "CustomResourceDefinition" "" (first .) }}

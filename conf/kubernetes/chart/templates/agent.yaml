@@ -34,10 +34,11 @@ spec:
         - name: underlayd
           image: {{ include "underlay.image" . }}
           imagePullPolicy: {{ .Values.imagePullPolicy }}
-          args: [--install, {{ .Values.cniBinDir }}]
+          args: [--install, {{ .Values.cniBinDir }}, --log-level, {{ .Values.logLevel }}]
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            {{- with include "underlay.apiServer" . }}{{ trim . | nindent 12 }}{{ end }}
           securityContext: {privileged: true}
           {{- with get (include "underlay.config" . | fromJson) "metricsListen" }}
           ports: [{name: metrics, containerPort: {{ regexFind "[0-9]+$" . }}}]
@@ -57,7 +58,10 @@ spec:
       volumes:
         # The Secret has the passwords that BGPConfigurations name, if any.
         - name: config
-          projected: {sources: [{ {{- include "underlay.configVolume" . -}} }, {secret: {name: underlayd, optional: true}}]}
+          projected:
+            sources:
+              - downwardAPI: {items: [{path: underlayd.json, fieldRef: {fieldPath: "metadata.annotations['underlay-cni.github.io/underlayd.json']"}}]}
+              - secret: {name: underlayd, optional: true}
         # The ledger and the sockets. The agent finds network namespaces and eBPF programs through /proc/1/root: mounts are propagated only from
         # shared ones, which hosts without systemd do not have.
         - {name: run, hostPath: {path: /run}}

@@ -4,14 +4,16 @@ metadata:
   name: underlay-controller
   namespace: {{ .Release.Namespace }}
 spec:
-  # One leads. The other one takes over within 20 seconds.
-  replicas: 2
+  # One leads. Another one takes over within 20 seconds.
+  replicas: {{ .Values.controllerReplicas }}
+  # A new pod may need the node of an old one: the others have a replica already.
+  strategy:
+    rollingUpdate: {maxSurge: 0, maxUnavailable: 1}
   selector:
     matchLabels: {app.kubernetes.io/name: underlay-controller}
   template:
     metadata:
       labels: {app.kubernetes.io/name: underlay-controller}
-      annotations: {underlay-cni.github.io/underlayd.json: {{ include "underlay.config" . | quote }}}
     spec:
       serviceAccountName: underlay-controller
       # It needs no pod network.
@@ -31,6 +33,8 @@ spec:
           preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 100
               podAffinityTerm: {topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {app.kubernetes.io/name: underlay-controller}}}
+      topologySpreadConstraints:
+        - {topologyKey: topology.kubernetes.io/zone, maxSkew: 1, whenUnsatisfiable: ScheduleAnyway, labelSelector: {matchLabels: {app.kubernetes.io/name: underlay-controller}}}
       {{- with .Values.imagePullSecrets }}
       imagePullSecrets: {{- toYaml . | nindent 8 }}
       {{- end }}
@@ -38,10 +42,35 @@ spec:
         - name: controller
           image: {{ include "underlay.image" . }}
           imagePullPolicy: {{ .Values.imagePullPolicy }}
-          args: [--controller]
-          securityContext: {runAsUser: 65534, runAsNonRoot: true, allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+          command: [/underlay-controller]
+          args:
+            - --namespace={{ .Release.Namespace }}
+            - --log-level={{ .Values.logLevel }}
+            - --probe-socket=/run/underlay/probes.sock
+          {{- if .Values.podMonitor }}
+            - --metrics-listen=:9143
+          ports: [{name: metrics, containerPort: 9143}]
+          {{- end }}
+          {{- with include "underlay.apiServer" . }}
+          env: {{- trim . | nindent 12 }}
+          {{- end }}
+          # The probes take no port of the node, so that a cluster with one node runs all replicas.
+          livenessProbe:
+            exec: {command: [/underlay-controller, probe, healthz, --probe-socket=/run/underlay/probes.sock]}
+            periodSeconds: 30
+            timeoutSeconds: 10
+          readinessProbe:
+            exec: {command: [/underlay-controller, probe, readyz, --probe-socket=/run/underlay/probes.sock]}
+            periodSeconds: 10
+            timeoutSeconds: 5
+          securityContext:
+            runAsUser: 65534
+            runAsNonRoot: true
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
           resources: {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
-            - {name: config, mountPath: /etc/underlay}
+            - {name: run, mountPath: /run/underlay}
       volumes:
-        - {name: config, {{ include "underlay.configVolume" . }}}
+        - {name: run, emptyDir: {}}

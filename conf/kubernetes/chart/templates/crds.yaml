@@ -860,9 +860,18 @@ spec:
           status:
             description: IPPoolStatus is written by the controller.
             properties:
+              addresses:
+                description: |-
+                  Addresses has the intervals that the pool allocates from, and former ones in which nodes still hold blocks. By them, the
+                  controller tells an address that was removed from one that a pod has requested outside of the ranges.
+                items:
+                  type: string
+                type: array
+                x-kubernetes-list-type: atomic
               conditions:
-                description: Conditions has the type Ready, which is True if containers
-                  get addresses of the pool.
+                description: |-
+                  Conditions has the type Ready, which is True if containers get addresses of the pool. RemovedAddressesInUse is there
+                  while containers use addresses that the pool no longer has, and names them.
                 items:
                   description: Condition contains details for one aspect of the current
                     state of this API Resource.
@@ -983,11 +992,25 @@ spec:
     - jsonPath: .status.vni
       name: VNI
       type: integer
+    - jsonPath: .status.nodes
+      name: Nodes
+      type: integer
+    - jsonPath: .status.readyNodes
+      name: Ready nodes
+      type: integer
     - jsonPath: .status.conditions[?(@.type=="Ready")].status
       name: Ready
       type: string
     - jsonPath: .status.conditions[?(@.type=="Ready")].reason
       name: Reason
+      type: string
+    - jsonPath: .status.outdatedPods
+      name: Outdated pods
+      priority: 1
+      type: integer
+    - jsonPath: .status.conditions[?(@.type=="Ready")].message
+      name: Message
+      priority: 1
       type: string
     - jsonPath: .spec.tenant
       name: Tenant
@@ -1560,7 +1583,8 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               nodes:
-                description: Nodes is the number of nodes that the network selects.
+                description: Nodes is the number of nodes that the network selects,
+                  and that have reported on this generation of it.
                 format: int32
                 type: integer
               notReadyNodes:

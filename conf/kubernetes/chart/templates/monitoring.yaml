@@ -1,13 +1,13 @@
-{{- if .Values.podMonitor }}
+{{- range ternary (list "underlayd" "underlay-controller") list .Values.podMonitor }}
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
-  name: underlayd
-  namespace: {{ .Release.Namespace }}
-  labels: {{- toYaml .Values.monitoringLabels | nindent 4 }}
+  name: {{ . }}
+  namespace: {{ $.Release.Namespace }}
+  labels: {{- toYaml $.Values.monitoringLabels | nindent 4 }}
 spec:
   selector:
-    matchLabels: {app.kubernetes.io/name: underlayd}
+    matchLabels: {app.kubernetes.io/name: {{ . }}}
   podMetricsEndpoints:
     - port: metrics
       relabelings:

@@ -66,7 +66,7 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: underlay
 subjects:
   - {kind: ServiceAccount, name: underlayd, namespace: {{ .Release.Namespace }}}
 ---
-# Each agent, and the controller that leads, renews a Lease.
+# Each agent renews a Lease.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -91,7 +91,6 @@ metadata:
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: underlayd}
 subjects:
   - {kind: ServiceAccount, name: underlayd, namespace: {{ .Release.Namespace }}}
-  - {kind: ServiceAccount, name: underlay-controller, namespace: {{ .Release.Namespace }}}
 ---
 apiVersion: v1
 kind: ServiceAccount
@@ -99,26 +98,57 @@ metadata:
   name: underlay-controller
   namespace: {{ .Release.Namespace }}
 ---
+# The controller that leads renews a Lease. It reads those of removed nodes, and deletes them when they have expired.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: underlay-controller
+  namespace: {{ .Release.Namespace }}
+rules:
+  - apiGroups: [coordination.k8s.io]
+    resources: [leases]
+    verbs: [list, create, delete]
+  - apiGroups: [coordination.k8s.io]
+    resources: [leases]
+    resourceNames: [leader]
+    verbs: [get, update]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: underlay-controller
+  namespace: {{ .Release.Namespace }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: underlay-controller}
+subjects:
+  - {kind: ServiceAccount, name: underlay-controller, namespace: {{ .Release.Namespace }}}
+---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
   name: underlay-controller
 rules:
+  # It sets and removes their finalizers, and releases the blocks of removed nodes.
   - apiGroups: [underlay-cni.github.io]
-    resources: [ippools, networks, ipblocks, nodeendpoints, nodestates]
+    resources: [ippools, ipblocks]
     verbs: [get, list, watch, update, delete]
   - apiGroups: [underlay-cni.github.io]
+    resources: [networks, nodeendpoints, nodestates]
+    verbs: [get, list, watch]
+  - apiGroups: [underlay-cni.github.io]
     resources: [ippools/status, networks/status]
-    verbs: [update, patch]
-  - apiGroups: [events.k8s.io]
+    verbs: [update]
+  - apiGroups: [""]
     resources: [events]
-    verbs: [create]
+    verbs: [create, patch]
   - apiGroups: [k8s.cni.cncf.io]
     resources: [network-attachment-definitions]
-    verbs: [get, list, watch, create, update, delete]
+    verbs: [list, watch, create, update, delete]
   - apiGroups: [""]
-    resources: [nodes, namespaces]
+    resources: [nodes]
     verbs: [get, list, watch]
+  - apiGroups: [""]
+    resources: [namespaces]
+    verbs: [list, watch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

@@ -1,0 +1,66 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+)
+
+// TestProbes: a controller is alive without the API server, and ready when it has found that another one leads.
+func TestProbes(t *testing.T) {
+	var up atomic.Bool
+	api := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		if !up.Load() {
+			w.WriteHeader(http.StatusServiceUnavailable)
+			return
+		}
+		fmt.Fprint(w, `{"metadata": {"name": "leader", "resourceVersion": "1"}, "spec": {"holderIdentity": "other", "leaseDurationSeconds": 3600}}`)
+	}))
+	defer api.Close()
+	kubeconfig, socket := filepath.Join(t.TempDir(), "kubeconfig"), "--probe-socket="+filepath.Join(t.TempDir(), "sock")
+	text := fmt.Sprintf("{current-context: a, clusters: [{name: a, cluster: {server: %q}}], contexts: [{name: a, context: {cluster: a}}]}", api.URL)
+	if err := os.WriteFile(kubeconfig, []byte(text), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	execute := func(ctx context.Context, args ...string) error {
+		root := rootCommand()
+		root.SetArgs(args)
+		root.SetErr(t.Output())
+		return root.ExecuteContext(ctx)
+	}
+	wait := func(name, want string) {
+		t.Helper()
+		for end := time.Now().Add(time.Minute); ; time.Sleep(10 * time.Millisecond) {
+			got := fmt.Sprint(execute(t.Context(), "probe", name, socket))
+			if strings.Contains(got, want) {
+				return
+			}
+			if time.Now().After(end) {
+				t.Fatalf("%s: %s, want %s", name, got, want)
+			}
+		}
+	}
+	ctx, stop := context.WithCancel(t.Context())
+	ended := make(chan error, 1)
+	go func() { ended <- execute(ctx, "--kubeconfig", kubeconfig, socket) }()
+	wait("healthz", "<nil>")
+	wait("readyz", "the datastore is unavailable")
+	up.Store(true)
+	wait("readyz", "<nil>")
+	stop()
+	if err := <-ended; err != nil {
+		t.Error(err)
+	}
+	wait("healthz", "--probe-socket: ")
+
+	if err := execute(t.Context(), "--kubeconfig", kubeconfig, "--metrics-listen", api.Listener.Addr().String()); !strings.Contains(fmt.Sprint(err), "--metrics-listen: ") {
+		t.Errorf("with a port that is in use: %v", err)
+	}
+}

@@ -1,0 +1,114 @@
+package kube
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	nad "github.com/k8snetworkplumbingwg/network-attachment-definition-client/pkg/apis/k8s.cni.cncf.io/v1"
+	corev1 "k8s.io/api/core/v1"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/runtime"
+	"k8s.io/apimachinery/pkg/runtime/schema"
+	"k8s.io/apimachinery/pkg/runtime/serializer"
+	"k8s.io/apimachinery/pkg/types"
+	"k8s.io/apimachinery/pkg/watch"
+	"k8s.io/client-go/gentype"
+	"k8s.io/client-go/rest"
+	"k8s.io/client-go/tools/cache"
+)
+
+// resource is a typed client of objects T, whose list is L.
+type resource[T, L runtime.Object] interface {
+	Get(context.Context, string, metav1.GetOptions) (T, error)
+	List(context.Context, metav1.ListOptions) (L, error)
+	Watch(context.Context, metav1.ListOptions) (watch.Interface, error)
+	Create(context.Context, T, metav1.CreateOptions) (T, error)
+	Update(context.Context, T, metav1.UpdateOptions) (T, error)
+	Patch(context.Context, string, types.PatchType, []byte, metav1.PatchOptions, ...string) (T, error)
+	Delete(context.Context, string, metav1.DeleteOptions) error
+}
+
+type (
+	definition     = nad.NetworkAttachmentDefinition
+	definitionList = nad.NetworkAttachmentDefinitionList
+)
+
+// Client has typed clients of the resources that the controller uses. The clientset of client-go would link all of the API.
+type Client struct {
+	nodes       resource[*corev1.Node, *corev1.NodeList]
+	namespaces  resource[*corev1.Namespace, *corev1.NamespaceList]
+	events      func(namespace string) resource[*corev1.Event, *corev1.EventList]
+	definitions func(namespace string) resource[*definition, *definitionList]
+}
+
+// NewClient returns a Client, which connects at the first request.
+func NewClient(conf *rest.Config) (*Client, error) {
+	scheme := runtime.NewScheme()
+	err := errors.Join(corev1.AddToScheme(scheme), nad.AddToScheme(scheme))
+	group := func(path string, version schema.GroupVersion) rest.Interface {
+		c := rest.CopyConfig(conf)
+		c.APIPath, c.GroupVersion, c.NegotiatedSerializer = path, &version, serializer.NewCodecFactory(scheme).WithoutConversion()
+		client, clientErr := rest.RESTClientFor(c)
+		err = errors.Join(err, clientErr)
+		return client
+	}
+	core, npwg := group("/api", corev1.SchemeGroupVersion), group("/apis", nad.SchemeGroupVersion)
+	if err != nil {
+		return nil, fmt.Errorf("kubernetes: %w", err)
+	}
+	codec := runtime.NewParameterCodec(scheme)
+	return &Client{
+		// The watch of Nodes has most of the bytes that the controller reads.
+		nodes: gentype.NewClientWithList("nodes", core, codec, "", empty[corev1.Node], empty[corev1.NodeList],
+			gentype.PrefersProtobuf[*corev1.Node]()),
+		namespaces: gentype.NewClientWithList("namespaces", core, codec, "", empty[corev1.Namespace], empty[corev1.NamespaceList]),
+		events: func(namespace string) resource[*corev1.Event, *corev1.EventList] {
+			return gentype.NewClientWithList("events", core, codec, namespace, empty[corev1.Event], empty[corev1.EventList])
+		},
+		definitions: func(namespace string) resource[*definition, *definitionList] {
+			return gentype.NewClientWithList("network-attachment-definitions", npwg, codec, namespace, empty[definition], empty[definitionList])
+		},
+	}, nil
+}
+
+func empty[T any]() *T { return new(T) }
+
+// object is a pointer to a type of the API.
+type object interface {
+	cache.Object
+	runtime.Object
+}
+
+// newInformer returns an informer that never resyncs.
+func newInformer[T object, L runtime.Object](r resource[T, L], example T) cache.TypedSharedIndexInformer[T] {
+	return cache.NewTypedSharedIndexInformer[T](cache.NewSharedIndexInformer(cache.ToListWatcherWithWatchListSemantics(&cache.ListWatch{
+		ListWithContextFunc:  func(ctx context.Context, o metav1.ListOptions) (runtime.Object, error) { return r.List(ctx, o) },
+		WatchFuncWithContext: r.Watch,
+	}, r), example, 0, cache.Indexers{}))
+}
+
+// must panics on an error of an informer that does not run yet. These have none.
+func must(err error) {
+	if err != nil {
+		panic(err)
+	}
+}
+
+// eventSink implements record.EventSink.
+type eventSink struct {
+	ctx    context.Context
+	client *Client
+}
+
+func (s eventSink) Create(e *corev1.Event) (*corev1.Event, error) {
+	return s.client.events(e.Namespace).Create(s.ctx, e, metav1.CreateOptions{})
+}
+
+func (s eventSink) Update(e *corev1.Event) (*corev1.Event, error) {
+	return s.client.events(e.Namespace).Update(s.ctx, e, metav1.UpdateOptions{})
+}
+
+func (s eventSink) Patch(e *corev1.Event, patch []byte) (*corev1.Event, error) {
+	return s.client.events(e.Namespace).Patch(s.ctx, e.Name, types.StrategicMergePatchType, patch, metav1.PatchOptions{})
+}

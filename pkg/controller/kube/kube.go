@@ -1,0 +1,115 @@
+// Package kube is the part of the controller that only Kubernetes has. It keeps a NetworkAttachmentDefinition of each network
+// in the namespaces that the network selects, says which Nodes are switched off, and records events. It writes no status, and
+// the agent does not link it.
+package kube
+
+import (
+	"context"
+	"log/slog"
+	"slices"
+	"sync"
+	"time"
+
+	corev1 "k8s.io/api/core/v1"
+	apierrors "k8s.io/apimachinery/pkg/api/errors"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/runtime"
+	"k8s.io/apimachinery/pkg/types"
+	"k8s.io/client-go/tools/cache"
+	"k8s.io/client-go/tools/record"
+
+	"github.com/underlay-cni/underlay/ipam/datastore"
+	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
+	"github.com/underlay-cni/underlay/pkg/controller"
+)
+
+// requestTimeout ends a request without an answer. An admission webhook may be slow.
+const requestTimeout = 5 * time.Second
+
+// cluster implements controller.Kubernetes.
+type cluster struct {
+	*definitions
+	client *Client
+	nodes  cache.TypedSharedIndexInformer[*corev1.Node]
+
+	broadcaster record.EventBroadcaster
+	recorder    record.EventRecorder
+	// records is closed when the broadcaster has its sink. It drops earlier events.
+	records chan struct{}
+}
+
+// New returns controller.Config.Kubernetes.
+func New(client *Client, log *slog.Logger) func(changed func()) controller.Kubernetes {
+	return func(changed func()) controller.Kubernetes {
+		c := &cluster{definitions: newDefinitions(client, log, changed), client: client, nodes: newInformer(client.nodes, &corev1.Node{}),
+			broadcaster: record.NewBroadcaster(), records: make(chan struct{})}
+		c.recorder = c.broadcaster.NewRecorder(runtime.NewScheme(), corev1.EventSource{Component: "underlay-controller"})
+		must(c.nodes.SetTransform(trimNode))
+		_, err := c.nodes.AddTypedEventHandler(cache.TypedFilteringResourceEventHandler[*corev1.Node]{
+			FilterFunc: isOff,
+			Handler: cache.TypedResourceEventHandlerFuncs[*corev1.Node]{
+				AddFunc:    func(*corev1.Node) { changed() },
+				DeleteFunc: func(cache.DeletedObject[*corev1.Node]) { changed() },
+			},
+		})
+		must(err)
+		return c
+	}
+}
+
+// Run implements controller.Kubernetes.
+func (c *cluster) Run(ctx context.Context) {
+	defer c.broadcaster.Shutdown()
+	c.broadcaster.StartRecordingToSink(eventSink{ctx, c.client})
+	close(c.records)
+	var running sync.WaitGroup
+	running.Go(func() { c.nodes.RunWithContext(ctx) })
+	running.Go(func() { c.definitions.run(ctx) })
+	running.Wait()
+}
+
+// Warn implements controller.Kubernetes.
+func (c *cluster) Warn(about datastore.Object, reason, message string) {
+	<-c.records
+	c.recorder.Event(&corev1.ObjectReference{APIVersion: v1alpha1.GroupVersion.String(), Kind: string(about.Kind), Name: about.Name,
+		UID: types.UID(about.UID)}, corev1.EventTypeWarning, reason, message)
+}
+
+// SeemsOff implements controller.Kubernetes.
+func (c *cluster) SeemsOff(node datastore.NodeID) bool {
+	n, found, _ := c.nodes.GetStore().GetByKey(string(node)) // a store in memory has no errors
+	return found && isOff(n.(*corev1.Node))
+}
+
+// IsOff implements controller.Kubernetes. A deleted Node is no proof, since the containers of the node may run.
+func (c *cluster) IsOff(ctx context.Context, node datastore.NodeID) (bool, error) {
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	n, err := c.client.nodes.Get(ctx, string(node), metav1.GetOptions{})
+	if apierrors.IsNotFound(err) {
+		return false, nil
+	}
+	return err == nil && isOff(n), err
+}
+
+// isOff reports whether a node has the taint out-of-service, and its kubelet no longer reports its state. After the node has
+// started again, the taint stays until someone removes it.
+func isOff(n *corev1.Node) bool {
+	return slices.ContainsFunc(n.Spec.Taints, func(t corev1.Taint) bool { return t.Key == corev1.TaintNodeOutOfService }) &&
+		slices.ContainsFunc(n.Status.Conditions, func(c corev1.NodeCondition) bool {
+			return c.Type == corev1.NodeReady && c.Status == corev1.ConditionUnknown
+		})
+}
+
+// trimNode keeps what isOff reads.
+func trimNode(o any) (any, error) {
+	n, ok := o.(*corev1.Node)
+	if !ok {
+		return o, nil
+	}
+	return &corev1.Node{
+		ObjectMeta: metav1.ObjectMeta{Name: n.Name, UID: n.UID, ResourceVersion: n.ResourceVersion},
+		Spec:       corev1.NodeSpec{Taints: n.Spec.Taints},
+		Status:     corev1.NodeStatus{Conditions: n.Status.Conditions},
+	}, nil
+}
