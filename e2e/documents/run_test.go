@@ -213,6 +213,9 @@ func (b *bed) follow(document string, block block) {
 
 var link = regexp.MustCompile(`\]\(([^)#\s]*)(#[^)]*)?\)`)
 
+// codeSpan is text in backquotes, which has no links: a regular expression may look like one.
+var codeSpan = regexp.MustCompile("`[^`\n]+`")
+
 // TestLinks: the files and headings that documents link to exist.
 func TestLinks(t *testing.T) {
 	t.Parallel()
@@ -225,7 +228,7 @@ func TestLinks(t *testing.T) {
 		if err != nil {
 			return err
 		}
-		for _, l := range link.FindAllStringSubmatch(string(data), -1) {
+		for _, l := range link.FindAllStringSubmatch(codeSpan.ReplaceAllString(string(data), "code"), -1) {
 			if strings.Contains(l[1], "://") {
 				continue
 			}
