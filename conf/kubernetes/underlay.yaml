@@ -248,7 +248,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
           securityContext: {privileged: true}
           readinessProbe:
-            exec: {command: [/underlayctl, status]}
+            exec: {command: [/underlayd, ready]}
             periodSeconds: 10
             timeoutSeconds: 5
           resources:

@@ -57,7 +57,7 @@ start() {
 		setsid underlayd >>/run/underlayd.log 2>&1 </dev/null &
 	fi
 	for _ in $(seq 300); do
-		if curl -sf --unix-socket /run/underlay/api.sock http://underlayd/readyz >/dev/null 2>&1; then exit 0; fi
+		if curl -sf --unix-socket /run/underlay/api.sock http://underlayd/v1/status | grep -q '"ready": true'; then exit 0; fi
 		sleep 0.1
 	done
 	tail -n 20 /run/underlayd.log >&2

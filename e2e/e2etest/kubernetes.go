@@ -25,6 +25,17 @@ import (
 // the controller.
 func NewKubernetesCluster(t *testing.T, hosts int) (*Cluster, *testutil.APIServer) {
 	t.Helper()
+	return newKubernetesCluster(t, hosts, true)
+}
+
+// NewClusterWithoutController is NewKubernetesCluster with a controller that never starts.
+func NewClusterWithoutController(t *testing.T, hosts int) (*Cluster, *testutil.APIServer) {
+	t.Helper()
+	return newKubernetesCluster(t, hosts, false)
+}
+
+func newKubernetesCluster(t *testing.T, hosts int, controller bool) (*Cluster, *testutil.APIServer) {
+	t.Helper()
 	bin, dir := t.TempDir(), t.TempDir()
 	if err := testutil.BuildAPIServer(t.Context(), bin); err != nil {
 		t.Fatal(err)
@@ -48,7 +59,9 @@ func NewKubernetesCluster(t *testing.T, hosts int) (*Cluster, *testutil.APIServe
 		}
 		m.Configure(Keys{"datastore": Keys{"kubernetes": Keys{"kubeconfig": kubeconfig}}})
 	})
-	startController(t, c.Nodes[0], kubeconfig)
+	if controller {
+		startController(t, c.Nodes[0], kubeconfig)
+	}
 	return c, api
 }
 

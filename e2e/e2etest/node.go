@@ -16,6 +16,7 @@ import (
 	"sync"
 	"syscall"
 	"testing"
+	"time"
 
 	"github.com/underlay-cni/underlay/e2e/lab"
 	"github.com/underlay-cni/underlay/ipam"
@@ -135,6 +136,27 @@ func (m *Node) Ctl(args ...string) string {
 		m.T.Fatal(err)
 	}
 	return out
+}
+
+// WantStatus waits until `underlayctl status` fails, and prints a problem first that has all of want. Without want, it waits
+// until the command succeeds. In both cases the agent has to be ready.
+func (m *Node) WantStatus(want ...string) {
+	m.T.Helper()
+	Within(m.T, func() error {
+		out, err := m.TryCtl("status")
+		isWanted := func(line string) bool {
+			return strings.HasPrefix(line, "Problem:") && !slices.ContainsFunc(want, func(w string) bool { return !strings.Contains(line, w) })
+		}
+		first, _, _ := strings.Cut(out, "\n\n")
+		if len(want) == 0 && err == nil || len(want) > 0 && err != nil && slices.ContainsFunc(strings.Split(first, "\n"), isWanted) {
+			return nil
+		}
+		time.Sleep(200 * time.Millisecond) // each attempt starts a program
+		return fmt.Errorf("underlayctl status on %s: %v; want the problem %q:\n%s", m.Name, err, want, out)
+	})
+	if _, err := m.Exec(m.T.Context(), filepath.Join(Ours, "underlayd"), "ready", "--config", m.ConfFile); err != nil {
+		m.T.Errorf("the agent of %s is not ready: %v", m.Name, err)
+	}
 }
 
 // Blocks returns the datastore records of all blocks.

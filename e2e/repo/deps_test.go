@@ -24,7 +24,7 @@ var layers = []struct {
 		"it asks the agent for the networks of a pod, executes their plugins, and sets the default route; it runs once per pod, on Kubernetes alone"},
 
 	{"pkg/cmd/underlayctl", []string{"pkg/underlayctl"}, "a main"},
-	{"pkg/cmd/underlayd", []string{"pkg/agent"}, "a main"},
+	{"pkg/cmd/underlayd", []string{"pkg/agent", "pkg/agent/api"}, "a main"},
 	{"pkg/cmd/underlay-controller", []string{"pkg/controller", "pkg/controller/kube", "ipam/datastore/kubernetes"}, "a main"},
 	{"pkg/controller", []string{"ipam", "ipam/block", "ipam/datastore"}, "what runs once in a cluster, with any datastore"},
 	{"pkg/controller/kube", []string{"pkg/controller", "pkg/netconf", "ipam/datastore"}, "the part of the controller that the agent does not link"},

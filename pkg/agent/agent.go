@@ -27,6 +27,7 @@ import (
 	"github.com/underlay-cni/underlay/ipam/block"
 	"github.com/underlay-cni/underlay/ipam/client"
 	"github.com/underlay-cni/underlay/ipam/datastore"
+	"github.com/underlay-cni/underlay/ipam/datastore/etcd"
 	"github.com/underlay-cni/underlay/ipam/datastore/etcd/embedded"
 	"github.com/underlay-cni/underlay/ipam/ledger"
 	"github.com/underlay-cni/underlay/pkg/agent/altnames"
@@ -46,6 +47,7 @@ import (
 	"github.com/underlay-cni/underlay/pkg/agent/gc"
 	"github.com/underlay-cni/underlay/pkg/agent/hostaccess"
 	"github.com/underlay-cni/underlay/pkg/agent/kube"
+	"github.com/underlay-cni/underlay/pkg/agent/members"
 	"github.com/underlay-cni/underlay/pkg/agent/netstatus"
 	"github.com/underlay-cni/underlay/pkg/agent/networks"
 	"github.com/underlay-cni/underlay/pkg/agent/node"
@@ -121,14 +123,15 @@ func Run(ctx context.Context, c config.Config, pluginDir string, log *slog.Logge
 	}
 	a.state.Add(enforcer.New(policies))
 	a.addServer("plugins", a.plugins.Serve)
-	a.addServer("api", server.NewAPI(a.api).Serve)
+	apiServer := server.NewAPI(a.api)
+	a.addServer("api", apiServer.Serve)
 	if c.MetricsListen.IsValid() {
 		a.addServer("metrics", server.Metrics{Listen: c.MetricsListen, Registry: a.metrics, Log: log}.Serve)
 	}
 	if pluginDir != "" {
 		a.addServer("installation", installation{from: imagePlugins, to: pluginDir, mounted: []string{c.CNIConfDir, c.DataDir}}.watch)
 	}
-	return a.run(ctx)
+	return a.run(ctx, apiServer.Ready)
 }
 
 // addHostTasks adds the tasks of every host. It returns the configuration of the enforcer, with files as the source of policies.
@@ -142,7 +145,8 @@ func (a *agent) addHostTasks() enforcer.Config {
 	}
 	a.state.Add(
 		gc.New(garbage),
-		conflicts.New(conflicts.Config{State: a.state, Ledger: a.ledger, Log: a.log, Events: a.events, Registry: a.metrics}),
+		conflicts.New(conflicts.Config{State: a.state, Ledger: a.ledger, Log: a.log, Events: a.events, Registry: a.metrics,
+			Containerd: inventory}),
 		hostaccess.New(a.ledger, a.log),
 		containers.Task{Ledger: a.ledger, Log: a.log},
 		segments.New(segments.Config{Node: a.Node, Hostname: a.Hostname, Ledger: a.ledger, Log: a.log, Registry: a.metrics}),
@@ -156,7 +160,7 @@ func (a *agent) addHostTasks() enforcer.Config {
 		a.state.Add(speaker)
 		a.api.BGP = speaker
 	}
-	files := enforcer.FilesConfig{Dir: a.PolicyDir(), StateFile: filepath.Join(a.DataDir, "policies.json"), Containerd: inventory, Events: a.events}
+	files := enforcer.FilesConfig{Dir: a.PolicyDir(), StateFile: filepath.Join(a.DataDir, "policies.json"), Containerd: inventory}
 	return enforcer.Config{Ledger: client.New(a.RunDir, a.DataDir), Log: a.log, Events: a.events, Registry: a.metrics,
 		Watch: func(ctx context.Context, changed func()) (enforcer.Source, error) {
 			return enforcer.WatchFiles(ctx, files, changed), nil
@@ -186,6 +190,9 @@ func (a *agent) addClusterTasks(backend datastore.Backend) error {
 		gateways.Task{Ledger: a.ledger, Log: a.log},
 	)
 	a.plugins.Claimer, a.api.Routing = member, routes
+	if b, ok := backend.(*etcd.Backend); ok {
+		a.state.Add(&members.Task{Members: b.Members})
+	}
 	if a.Datastore.Embedded != nil {
 		a.addServer("etcd", a.serveEtcd)
 	}
@@ -215,7 +222,9 @@ func (a *agent) addKubernetesTasks(policies *enforcer.Config) error {
 	}
 	a.plugins.Pods = &podnetworks.Resolver{Client: cluster, State: a.state, PrimaryNetwork: a.PrimaryNetwork}
 	a.plugins.Claimer = cluster.WithEvents(a.plugins.Claimer)
-	policies.OnDemand = true
+	policies.WatchLocal = func(ctx context.Context, changed func()) (enforcer.Source, error) {
+		return cluster.WatchLocalPolicies(ctx, changed)
+	}
 	policies.Watch = func(ctx context.Context, changed func()) (enforcer.Source, error) {
 		return cluster.WatchPolicies(ctx, changed)
 	}
@@ -268,8 +277,8 @@ func (a *agent) serveEtcd(ctx context.Context, ready func()) error {
 	return nil
 }
 
-// run runs the tasks and servers until ctx ends, or one of them fails.
-func (a *agent) run(ctx context.Context) error {
+// run runs the tasks and servers until ctx ends, or one of them fails. ready is server.API.Ready.
+func (a *agent) run(ctx context.Context, ready func(context.Context) error) error {
 	if changed, err := link.RaiseNeighbourLimits(); err != nil {
 		a.log.Warn("the neighbour tables keep their limits; new connections fail if one is full", "err", err)
 	} else if len(changed) > 0 {
@@ -286,7 +295,7 @@ func (a *agent) run(ctx context.Context) error {
 		})
 	}
 	group.Go(func() error {
-		a.reportReady(ctx)
+		a.reportReady(ctx, ready)
 		<-ctx.Done()
 		a.notify("STOPPING=1")
 		return nil
@@ -298,8 +307,8 @@ func (a *agent) run(ctx context.Context) error {
 // must not wait longer.
 const readyTimeout = 15 * time.Second
 
-// reportReady notifies systemd when all tasks are ready, or which are not.
-func (a *agent) reportReady(ctx context.Context) {
+// reportReady notifies systemd when all tasks have started. The status of the unit says why the agent is not ready, until it is.
+func (a *agent) reportReady(ctx context.Context, ready func(context.Context) error) {
 	late := time.AfterFunc(readyTimeout, func() {
 		names := strings.Join(a.pending(), ", ")
 		a.log.Warn("not ready yet", "tasks", names)
@@ -316,14 +325,25 @@ func (a *agent) reportReady(ctx context.Context) {
 	if a.state.Wait(ctx, func(now *state.Snapshot) bool { return len(now.Pending) == 0 }) != nil {
 		return
 	}
-	a.log.Info("ready")
-	if late.Stop() {
-		a.notify("READY=1")
-	} else {
-		a.notify("STATUS=ready")
+	defer debug.FreeOSMemory() // the start needs much memory that is not needed again, and an idle agent seldom collects garbage
+	reported := !late.Stop()
+	err := a.state.Wait(ctx, func(*state.Snapshot) bool {
+		err := ready(ctx)
+		if err != nil && !reported {
+			reported = true
+			a.notify("READY=1\nSTATUS=not ready yet: " + strings.ReplaceAll(err.Error(), "\n", "; "))
+		}
+		return err == nil
+	})
+	if err != nil {
+		return
 	}
-	// The start needs much memory that is not needed again, and an idle agent seldom collects garbage.
-	debug.FreeOSMemory()
+	a.log.Info("ready")
+	if reported {
+		a.notify("STATUS=ready")
+	} else {
+		a.notify("READY=1")
+	}
 }
 
 // pending returns the names of the servers and tasks that are not ready.

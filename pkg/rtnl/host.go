@@ -98,14 +98,22 @@ func (h *Handle) HostState(all iter.Seq[Link], reach []netip.Addr) (HostState, e
 type HostEvent struct {
 	// Link is the index of a link that was added, changed or deleted.
 	Link int
+	// RPFilter: only rp_filter of Link has changed. Link is negative for "all" and "default".
+	RPFilter bool
 	// Lost: anything may have changed.
 	Lost bool
 }
 
-// WatchHost calls changed at the start, and whenever a link or the HostState may have changed,
+// WatchHost calls changed at the start, and whenever a link, its rp_filter or the HostState may have changed,
 // until ctx ends. Then it returns nil. It ignores routes with the protocol numbers in own.
 func (h *Handle) WatchHost(ctx context.Context, own []uint8, changed func(HostEvent)) error {
 	return h.watchHost(ctx, func() { changed(HostEvent{Lost: true}) }, func(m Message) bool {
+		if m.Type == unix.RTM_NEWNETCONF || m.Type == unix.RTM_DELNETCONF {
+			if index, ok := rpFilterChange(m); ok {
+				changed(HostEvent{Link: index, RPFilter: true})
+			}
+			return false
+		}
 		if m.Type != unix.RTM_NEWLINK && m.Type != unix.RTM_DELLINK {
 			if mayChangeHost(m, own) {
 				changed(HostEvent{})
@@ -117,7 +125,17 @@ func (h *Handle) WatchHost(ctx context.Context, own []uint8, changed func(HostEv
 		}
 		changed(HostEvent{Link: int(nl.DeserializeIfInfomsg(m.Body).Index)})
 		return false
-	})
+	}, unix.RTNLGRP_IPV4_NETCONF)
+}
+
+// rpFilterChange returns the link of a netconf message that has only its rp_filter. That of a new link has all settings.
+func rpFilterChange(m Message) (index int, ok bool) {
+	const header, netconfaIfindex, netconfaRPFilter = 4, 1, 3 // linux/netconf.h
+	attrs, err := nl.ParseRouteAttr(m.Body[min(header, len(m.Body)):])
+	if err != nil || len(attrs) != 2 || attrs[0].Attr.Type != netconfaIfindex || attrs[1].Attr.Type != netconfaRPFilter {
+		return 0, false
+	}
+	return int(int32(nl.NativeEndian().Uint32(attrs[0].Value))), true
 }
 
 // WatchRouteLoss calls lost at the start and, until ctx ends, whenever the host may

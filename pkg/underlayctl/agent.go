@@ -23,20 +23,23 @@ type statusView struct {
 	// Agent says why there is no status of the agent.
 	Agent string `json:"agent,omitempty"`
 	*api.Status
-	Attachments int `json:"attachments"`
-	// Guard says what the guard of containers does not prevent, and what it cannot deliver.
-	Guard     []string       `json:"guard,omitempty"`
-	Addresses map[string]int `json:"addresses"`
+	// Problems are those that the agent reports, and those of guard.
+	Problems    []api.Problem  `json:"problems,omitempty"`
+	Attachments int            `json:"attachments"`
+	Addresses   map[string]int `json:"addresses"`
 }
 
 func (a *app) statusCommand() *cobra.Command {
 	return &cobra.Command{
 		Use:   "status",
 		Short: "Show the state of this node, and what to fix",
-		Long: `Show the state of this node: its ledger and agent, how far it is with the routes of
-each network, and what to fix. The exit status is 1 if the ledger cannot be
-used. On a host with a datastore, it is also 1 if the agent does not answer, or cannot
-reach the datastore. On Kubernetes, it is also 1 if pods cannot have secondary networks.`,
+		Long: `Show the state of this node: its problems, each with what to do, its ledger and agent,
+and how far it is with the routes of each network.
+
+The exit status is 1 if there is a problem, such as a duplicate address, an etcd member
+that does not answer, or a network policy without effect; a notice does not count. It is
+also 1 if the ledger cannot be used and, on a host with a datastore, if the agent does
+not answer or cannot reach the datastore.`,
 		Example: "  underlayctl status",
 		Args:    cobra.ExactArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -46,7 +49,7 @@ reach the datastore. On Kubernetes, it is also 1 if pods cannot have secondary n
 				return err
 			}
 			v.Attachments, v.Addresses = info.Attachments, info.Addresses
-			if v.Guard, err = a.guardProblems(cmd.Context()); err != nil {
+			if v.Problems, err = a.guardProblems(cmd.Context()); err != nil {
 				return err
 			}
 			client := a.agent()
@@ -55,6 +58,9 @@ reach the datastore. On Kubernetes, it is also 1 if pods cannot have secondary n
 			if v.Status = &s; err != nil {
 				v.Agent, v.Status = err.Error(), nil
 			}
+			all := slices.Concat(s.Problems, v.Problems)
+			problems := slices.DeleteFunc(slices.Clone(all), func(p api.Problem) bool { return p.Notice })
+			v.Problems = slices.Concat(problems, slices.DeleteFunc(all, func(p api.Problem) bool { return !p.Notice }))
 			if err := a.print(cmd, v, func(t *table) { v.print(t) }); err != nil {
 				return err
 			}
@@ -63,8 +69,8 @@ reach the datastore. On Kubernetes, it is also 1 if pods cannot have secondary n
 				return fmt.Errorf("the datastore cannot be reached: %s", v.Datastore)
 			case v.Status == nil && a.conf.Datastore != nil:
 				return errors.New("without the agent, this node claims no addresses of cluster pools")
-			case v.Status != nil && v.CNIConf != "":
-				return errors.New(v.CNIConf)
+			case len(problems) > 0:
+				return fmt.Errorf("this node has %s", plural(len(problems), "problem", "problems"))
 			}
 			return nil
 		},
@@ -72,6 +78,16 @@ reach the datastore. On Kubernetes, it is also 1 if pods cannot have secondary n
 }
 
 func (v statusView) print(t *table) {
+	for _, p := range v.Problems {
+		if p.Notice {
+			t.Field("Notice", p)
+		} else {
+			t.Field("Problem", p)
+		}
+	}
+	if len(v.Problems) > 0 {
+		t.Line("")
+	}
 	if v.Status != nil {
 		t.Field("Node", string(v.Node))
 		t.Field("Hostname", v.Hostname)
@@ -82,9 +98,6 @@ func (v statusView) print(t *table) {
 	}
 	t.Field("Attachments", v.Attachments)
 	t.Field("Addresses", fmt.Sprintf("%d allocated, %d in cooldown, %d quarantined", v.Addresses["allocated"], v.Addresses["cooldown"], v.Addresses["quarantined"]))
-	for _, problem := range v.Guard {
-		t.Field("Guard", problem)
-	}
 	if v.Status == nil {
 		return
 	}
@@ -96,18 +109,6 @@ func (v statusView) print(t *table) {
 	}
 	r := v.Routing
 	t.Field("Peers reach it at", join(r.Addresses, ", "))
-	t.Field("nftables", r.RulesError)
-	for _, c := range r.BlockingChains {
-		if !c.MarkAccepted {
-			t.Field("Firewall", c.Chain+" drops forwarded packets of containers; run: "+c.Command)
-		}
-	}
-	for _, s := range r.StrictInterfaces {
-		t.Field("rp_filter", s)
-	}
-	for _, o := range r.Invalid {
-		t.Field("Invalid", fmt.Sprintf("%s %q: %s", o.Kind, o.Name, o.Reason))
-	}
 	if len(r.Networks) == 0 {
 		return
 	}

@@ -1,16 +1,19 @@
 package underlayctl
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"net/netip"
 	"slices"
+	"strings"
 
 	"github.com/spf13/cobra"
 	"golang.org/x/sys/unix"
 
 	"github.com/underlay-cni/underlay/ipam"
+	"github.com/underlay-cni/underlay/pkg/agent/api"
 	"github.com/underlay-cni/underlay/pkg/guard"
 	"github.com/underlay-cni/underlay/pkg/link"
 	"github.com/underlay-cni/underlay/pkg/rtnl"
@@ -21,7 +24,7 @@ func (a *app) guardGroup() *cobra.Command {
 }
 
 // guardProblems returns those of a host with guarded containers, each with the way out.
-func (a *app) guardProblems(ctx context.Context) (problems []string, err error) {
+func (a *app) guardProblems(ctx context.Context) (problems []api.Problem, err error) {
 	h, err := rtnl.Open()
 	if err != nil {
 		return nil, err
@@ -39,18 +42,27 @@ func (a *app) guardProblems(ctx context.Context) (problems []string, err error) 
 		return nil, err
 	}
 	if !guard.HasFence() {
-		problems = append(problems, guard.NoFence)
+		problems = append(problems, guardProblem("NoFence", guard.NoFence, true))
 	}
 	g, err := guard.Open(ctx, ipam.RunDir())
 	if errors.Is(err, guard.ErrNotLoaded) { // the pins were deleted; the next ADD restores them
 		return problems, nil
 	}
 	if err != nil {
-		return append(problems, err.Error()), nil
+		return append(problems, guardProblem("GuardNotRead", err.Error(), false)), nil
 	}
 	defer g.Close()
 	more, err := g.Problems()
-	return append(problems, more...), err
+	for _, text := range more {
+		problems = append(problems, guardProblem("PacketsLost", text, false))
+	}
+	return problems, err
+}
+
+// guardProblem converts a text of package guard, which has the way out after a semicolon.
+func guardProblem(name, text string, notice bool) api.Problem {
+	message, fix, _ := strings.Cut(text, "; ")
+	return api.Problem{Task: "guard", Name: name, Message: message, Fix: cmp.Or(fix, "see the log of the agent"), Notice: notice}
 }
 
 // guardView is what the programs know of an attachment.

@@ -144,13 +144,17 @@ func seed(ctx context.Context, c datastore.Client) error {
 }
 
 // agentState returns fixed states of an agent's tasks.
-type agentState struct{ unreachable, cniConf string }
+type agentState struct{ unreachable, problem string }
 
 func (agentState) Schedule() state.Schedule { return state.Schedule{} }
 
-func (a agentState) Sync(context.Context, *state.Snapshot) (state.Status, error) {
-	return state.Status{Results: state.Results{Segments: &state.Segments{All: a.Segments()}, Membership: &state.Membership{Reason: a.unreachable},
-		CNIConf: &state.CNIConf{Missing: a.cniConf}, Firewall: &state.Firewall{BlockingChains: a.Status().BlockingChains}}}, nil
+func (a agentState) Sync(context.Context, *state.Snapshot) (out state.Status, err error) {
+	out.Results = state.Results{Segments: &state.Segments{All: a.Segments()}, Membership: &state.Membership{Reason: a.unreachable}}
+	out.Notice("Multus", "Multus attaches pods to secondary networks", "if it was uninstalled, delete its file")
+	if a.problem != "" {
+		out.Problem("Broken", a.problem, "mend it")
+	}
+	return out, nil
 }
 
 func (agentState) Status() api.Routing {
@@ -158,9 +162,6 @@ func (agentState) Status() api.Routing {
 		Addresses: []netip.Addr{netip.MustParseAddr("192.0.2.1")},
 		Networks: []api.RoutingNetwork{{Name: "pods", Type: "vxlan", Pool: "pods", Own: []netip.Prefix{netip.MustParsePrefix("10.5.0.0/26")}, Ready: true},
 			{Name: "old", Type: "hostgw", Pool: "gone", Reason: "there is no such pool"}},
-		BlockingChains:   []api.BlockingChain{{Chain: "ip filter FORWARD", Command: "iptables -I FORWARD"}, {Chain: "inet a b", MarkAccepted: true}},
-		StrictInterfaces: []api.StrictInterface{{Interface: "eth1", Command: "sysctl -w net.ipv4.conf.eth1.rp_filter=2"}},
-		Invalid:          []api.InvalidObject{{Kind: datastore.NodeKind, Name: "n9", Reason: "node.addresses: invalid"}},
 	}
 }
 
@@ -197,7 +198,7 @@ func startAPI(ts *testscript.TestScript, unreachable string) error {
 	events.Add(api.Event{Kind: api.AddressConflict, Pool: "lan", Address: netip.MustParseAddr("192.0.2.9"), Message: "in use"})
 	l := client.New(dir+"/run", dir).Ledger
 	store := state.New(state.Config{Ledger: statetest.NewLedger(dir + "/agent"), Log: log}) // the script decides when there is a ledger
-	store.Add(agentState{unreachable, ts.Getenv("CNICONF")})
+	store.Add(agentState{unreachable, ts.Getenv("PROBLEM")})
 	s := server.NewAPI(server.APIConfig{Config: config.Config{Node: "id-1", Hostname: "n1", RunDir: dir + "/run"}, Version: "v1", Log: log, Registry: reg, Events: events,
 		Ledger: l, State: store, Pending: func() []string { return nil }, Routing: agentState{}, BGP: bgpState{}})
 	ctx, stop := context.WithCancel(context.Background())

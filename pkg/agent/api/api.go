@@ -21,15 +21,13 @@ type Status struct {
 	Node     datastore.NodeID `json:"node"`
 	Hostname string           `json:"hostname"`
 	Version  string           `json:"version"`
-	// Ready: all tasks have started. Pending has the others.
+	// Ready: all tasks have started. Pending has the others. /readyz also needs the ledger and the datastore.
 	Ready   bool     `json:"ready"`
 	Pending []string `json:"pending,omitempty"`
 	// Ledger says why the ledger cannot be used; "" if it can.
 	Ledger string `json:"ledger,omitempty"`
 	// Datastore says why the datastore cannot be reached; "" if it can, or if the agent has none.
 	Datastore string `json:"datastore,omitempty"`
-	// CNIConf says why pods have no secondary networks; "" if they may have them.
-	CNIConf string `json:"cniConf,omitempty"`
 	// Drained: the node announces no routes by BGP, until `underlayctl node drain --undo`.
 	Drained bool `json:"drained,omitempty"`
 	// Routing is nil for an agent without a datastore.
@@ -46,6 +44,8 @@ type Problem struct {
 	// Message says what is wrong, and Fix what to do.
 	Message string `json:"message"`
 	Fix     string `json:"fix"`
+	// Notice: it may be intended, so the node counts as healthy.
+	Notice bool `json:"notice,omitempty"`
 }
 
 // SyncFailed is the name of the problem of a task whose last attempt has failed.
@@ -58,14 +58,8 @@ type Routing struct {
 	// Addresses at which peers reach this node.
 	Addresses []netip.Addr     `json:"addresses"`
 	Networks  []RoutingNetwork `json:"networks"`
-	// RulesError says why the nftables table is not as it has to be; "" if it is.
-	RulesError string `json:"rulesError,omitempty"`
 	// BlockingChains are chains of others that drop forwarded packets.
 	BlockingChains []BlockingChain `json:"blockingChains"`
-	// StrictInterfaces drop packets of containers if the responses leave by another interface.
-	StrictInterfaces []StrictInterface `json:"strictInterfaces"`
-	// Invalid objects of the datastore, which are ignored.
-	Invalid []InvalidObject `json:"invalid"`
 }
 
 // RoutingNetwork is a network that this node routes.
@@ -90,18 +84,6 @@ type BlockingChain struct {
 	// Command adds a rule that accepts packets with our mark; MarkAccepted: there is one.
 	Command      string `json:"command"`
 	MarkAccepted bool   `json:"markAccepted"`
-}
-
-// StrictInterface is an interface with rp_filter 1.
-type StrictInterface struct {
-	Interface string `json:"interface"`
-	// Command sets it to 2.
-	Command string `json:"command"`
-}
-
-// String says which packets the interface drops, and how to fix that.
-func (s StrictInterface) String() string {
-	return s.Interface + " drops packets of containers if the responses leave by another interface; run: " + s.Command
 }
 
 // InvalidObject is an object of the datastore that cannot be decoded.

@@ -44,6 +44,15 @@ func (c *Client) Status(ctx context.Context) (s Status, err error) {
 	return s, c.get(ctx, "/v1/status", nil, &s)
 }
 
+// Ready returns why the agent is not ready; nil if it is.
+func (c *Client) Ready(ctx context.Context) error {
+	res, err := c.open(ctx, "/readyz", nil)
+	if err != nil {
+		return err
+	}
+	return res.Body.Close()
+}
+
 // Peers returns the peers of a network, or of all networks if that is "".
 func (c *Client) Peers(ctx context.Context, network string) (p []Peer, err error) {
 	return p, c.get(ctx, "/v1/peers", url.Values{"network": {network}}, &p)

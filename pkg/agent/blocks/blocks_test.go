@@ -400,24 +400,29 @@ func TestClaimMetric(t *testing.T) {
 	}
 }
 
-// TestConflictMetric: a conflict counts as long as syncs find it.
-func TestConflictMetric(t *testing.T) {
+// TestConflicts: a conflict counts, and other tasks know of it, until a sync of its pool succeeds without finding it.
+func TestConflicts(t *testing.T) {
 	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		b := datastoretest.NewFake()
-		task := newTask(t, b, "n1", t.TempDir(), slog.New(slog.DiscardHandler))
-		for range 3 {
-			task.notify(block.Conflict, datastore.BlockSpec{Pool: "lan"})
-			time.Sleep(resyncInterval)
-			if n := task.countConflicts(); n != 1 {
-				t.Errorf("%v conflicts, want 1", n)
-			}
+	task := newTask(t, datastoretest.NewFake(), "n1", t.TempDir(), slog.New(slog.DiscardHandler))
+	held := datastore.BlockSpec{Pool: "lan", Node: "n2"}
+	finds := func() error { task.notify(block.Conflict, held); return nil }
+	for i, tt := range []struct {
+		pool string
+		sync func() error
+		want int
+	}{
+		{"lan", finds, 1},
+		{"lan", finds, 1},
+		{"lan", func() error { return datastore.ErrUnavailable }, 1},
+		{"other", func() error { return nil }, 1},
+		{"lan", func() error { return nil }, 0},
+	} {
+		_, _ = task.findConflicts(tt.pool, tt.sync)
+		out, err := task.Sync(t.Context(), &state.Snapshot{})
+		if n := task.countConflicts(); err != nil || int(n) != tt.want || len(out.Membership.Conflicts) != tt.want {
+			t.Errorf("sync %d: the metric is %v, and the result %v; want %d conflicts: %v", i, n, out.Membership.Conflicts, tt.want, err)
 		}
-		time.Sleep(resyncInterval)
-		if n := task.countConflicts(); n != 0 {
-			t.Errorf("%v conflicts after the last", n)
-		}
-	})
+	}
 }
 
 // TestSessionExists: a node connects soon after the session of another agent with its identity has ended, as that of the one before a power

@@ -17,6 +17,8 @@ import (
 const (
 	// resyncInterval is the longest time between two syncs of a pool, and checkInterval between two looks at what is due.
 	resyncInterval, checkInterval = 2 * time.Minute, 5 * time.Second
+	// conflictInterval is that time for a pool with a conflict: the cache does not say when the other node releases the block.
+	conflictInterval = 15 * time.Second
 	// syncDelay is how long changes are collected before a sync.
 	syncDelay = 100 * time.Millisecond
 	// replacedDelay is how long there are no new claims in a pool that was created again: nodes first claim what their containers have
@@ -231,7 +233,9 @@ func (t *Task) syncBlocks(ctx context.Context, r *registration) error {
 			return err
 		}
 		next, now := checkInterval, t.State.Snapshot()
-		for _, uid := range t.poolsToSync(now) {
+		pools := t.poolsToSync(now)
+		t.endConflicts(func(c conflict) bool { return !slices.Contains(pools, c.Pool) })
+		for _, uid := range pools {
 			wait, err := t.syncPool(ctx, now, uid, last)
 			if ctx.Err() != nil {
 				return context.Cause(ctx)
@@ -295,7 +299,11 @@ func (t *Task) syncPool(ctx context.Context, snapshot *state.Snapshot, uid strin
 			return wait, nil
 		}
 	}
-	wait, err := t.manager.Sync(ctx, uid)
+	var wait time.Duration
+	inConflict, err := t.findConflicts(uid, func() (err error) { wait, err = t.manager.Sync(ctx, uid); return err })
+	if inConflict {
+		wait = min(wait, conflictInterval)
+	}
 	t.metrics.syncs.WithLabelValues(result(err)).Inc()
 	now.next, now.failed = time.Now().Add(min(wait, resyncInterval)), err != nil
 	last[uid] = now

@@ -11,6 +11,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
 	"math/rand/v2"
 	"net/netip"
 	"slices"
@@ -98,8 +99,15 @@ type Task struct {
 	pools     map[string]block.Pool        // in use, by UID
 	reasons   map[string]datastore.Problem // why others are not, by name
 	node      datastore.NodeSpec           // what peers need to know of this node
-	conflicts map[string]time.Time         // when the conflict about a block was last found
+	conflicts map[string]conflict          // by the name of the block
 	claimErrs event.ErrorLog
+}
+
+// conflict is another node's block whose addresses containers of this node use.
+type conflict struct {
+	datastore.BlockSpec
+	// doubted: a sync of its pool has begun, and has not found it again yet.
+	doubted bool
 }
 
 var errConnecting = errors.New("the agent has just started")
@@ -110,7 +118,7 @@ func New(c Config) (*Task, error) {
 		Config: c, Client: datastore.Client{Backend: c.Backend}, file: &stateFile{path: c.StateFile, errs: event.ErrorLog{Log: c.Log}},
 		synced: event.NewTrigger(), wake: func() {}, metrics: newMetrics(c.Registry), err: errConnecting, errSince: time.Now(),
 		known: make(map[string]string), noClaimsBefore: make(map[string]time.Time),
-		node: datastore.NodeSpec{Hostname: c.Hostname}, conflicts: make(map[string]time.Time),
+		node: datastore.NodeSpec{Hostname: c.Hostname}, conflicts: make(map[string]conflict),
 		claimErrs: event.ErrorLog{Log: c.Log},
 	}
 	if c.Registry != nil {
@@ -157,10 +165,13 @@ func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status,
 	if now.Segments != nil {
 		t.node.Segments = now.Segments.VTEPs
 	}
-	away := t.err
+	away, membership := t.err, &state.Membership{}
+	for _, name := range slices.Sorted(maps.Keys(t.conflicts)) {
+		membership.Conflicts = append(membership.Conflicts, t.conflicts[name].BlockSpec)
+	}
 	t.mu.Unlock()
 	t.synced.Notify()
-	out.Membership, out.Pending = &state.Membership{}, away != nil
+	out.Membership, out.Pending = membership, away != nil
 	if away != nil {
 		out.Membership.Reason = away.Error()
 	}
@@ -399,10 +410,13 @@ func (t *Task) notify(e block.EventType, b datastore.BlockSpec) {
 	if e == block.Conflict {
 		t.mu.Lock()
 		name := datastore.BlockName(b.PoolName, b.CIDR)
-		last := t.conflicts[name]
-		t.conflicts[name] = time.Now()
+		last, known := t.conflicts[name]
+		t.conflicts[name] = conflict{BlockSpec: b}
 		t.mu.Unlock()
-		if time.Since(last) < 2*resyncInterval {
+		if last.BlockSpec != b {
+			t.wake()
+		}
+		if known {
 			return
 		}
 	}
@@ -412,14 +426,35 @@ func (t *Task) notify(e block.EventType, b datastore.BlockSpec) {
 	}
 }
 
-// countConflicts returns the number of conflicts that the last syncs have found.
-func (t *Task) countConflicts() (n float64) {
+// findConflicts calls sync, and ends the conflicts in a pool that it does not find again. left: the pool has others.
+func (t *Task) findConflicts(pool string, sync func() error) (left bool, err error) {
+	t.mu.Lock()
+	for name, c := range t.conflicts {
+		c.doubted = c.Pool == pool
+		t.conflicts[name] = c
+	}
+	t.mu.Unlock()
+	if err := sync(); err != nil {
+		return false, err
+	}
+	t.endConflicts(func(c conflict) bool {
+		left = left || c.Pool == pool && !c.doubted
+		return c.doubted
+	})
+	return left, nil
+}
+
+func (t *Task) endConflicts(ended func(conflict) bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	for _, last := range t.conflicts {
-		if time.Since(last) < 2*resyncInterval {
-			n++
-		}
+	before := len(t.conflicts)
+	if maps.DeleteFunc(t.conflicts, func(_ string, c conflict) bool { return ended(c) }); len(t.conflicts) < before {
+		t.wake()
 	}
-	return n
+}
+
+func (t *Task) countConflicts() float64 {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return float64(len(t.conflicts))
 }

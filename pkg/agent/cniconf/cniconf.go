@@ -69,7 +69,7 @@ func (t *Task) Sync(_ context.Context, now *state.Snapshot) (out state.Status, e
 	}
 	if path := multusFile(t.Dir); path != "" {
 		conf.Multus = true
-		out.Problem("Multus", "Multus, not this agent, attaches pods to secondary networks: container runtimes use "+path,
+		out.Notice("Multus", "Multus, not this agent, attaches pods to secondary networks: container runtimes use "+path,
 			"if Multus was uninstalled, delete this file, since no pod starts until then")
 	}
 	out.CNIConf = conf

@@ -3,7 +3,9 @@
 //   - It probes the addresses that a pool allocates next, before an ADD needs them, and quarantines those that another machine answers
 //     for. An ADD probes too, but waits for half a millisecond only.
 //   - It probes the addresses of attachments after the ADD and half a minute later, and listens for machines that announce an address which
-//     a container has. An operator has to decide then which of them stops.
+//     a container has. When it starts, it probes those of all attachments.
+//   - Such a duplicate is a problem as long as the other machine answers for it, since an operator has to decide which of them stops. So is
+//     the address of a container in a block of another node.
 //   - It announces the addresses of containers again, half a minute after the ADD and after the failover of a bond. After a failover,
 //     it also has guarded containers report their multicast groups again.
 //
@@ -31,6 +33,7 @@ import (
 	"github.com/underlay-cni/underlay/ipam/ledger"
 	"github.com/underlay-cni/underlay/pkg/acd"
 	"github.com/underlay-cni/underlay/pkg/agent/api"
+	"github.com/underlay-cni/underlay/pkg/agent/containerd"
 	"github.com/underlay-cni/underlay/pkg/agent/event"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/link"
@@ -64,7 +67,7 @@ const (
 	maxAnnouncements = 10_000
 )
 
-// Config of a Task. All fields are required.
+// Config of a Task. All fields but Containerd are required.
 type Config struct {
 	// State has the attachments at the moment of a failover or an announcement.
 	State    *state.Store
@@ -72,6 +75,8 @@ type Config struct {
 	Log      *slog.Logger
 	Events   *event.Log
 	Registry prometheus.Registerer
+	// Containerd has the names of containers; without it, problems have their IDs.
+	Containerd func(context.Context) (containerd.Inventory, error)
 }
 
 // Task finds address conflicts; see the package comment.
@@ -90,6 +95,15 @@ type Task struct {
 	// failoverMissed: the notification of a failover may be lost. announcedAll is when all addresses were last announced for that.
 	failoverMissed atomic.Bool
 	announcedAll   time.Time
+
+	wake func()
+	// names has the names of the containers with a duplicate, by ID.
+	names map[string]string
+
+	mu         sync.Mutex
+	duplicates map[addressOf]duplicate
+	// ignored has until when an announcement is not looked at again.
+	ignored map[announcement]time.Time
 }
 
 // source is a pool, by ID, and an interface that its addresses are used on.
@@ -106,6 +120,7 @@ type probe struct {
 // New makes a Task.
 func New(c Config) *Task {
 	t := &Task{Config: c, probed: map[source]probe{}, proxies: map[proxy]time.Time{}, errs: event.ErrorLog{Log: c.Log}, checked: time.Now(),
+		wake: func() {}, duplicates: map[addressOf]duplicate{}, ignored: map[announcement]time.Time{},
 		probes: prometheus.NewCounter(prometheus.CounterOpts{Name: "underlay_acd_probes_total", Help: "Addresses that the agent has probed."}),
 		conflicts: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "underlay_acd_conflicts_total", Help: `Addresses in use by other machines: found before an ADD ("pre"), or after it ("running").`,
@@ -119,11 +134,13 @@ func New(c Config) *Task {
 
 // Schedule implements state.Task.
 func (t *Task) Schedule() state.Schedule {
-	return state.Schedule{Name: "address conflicts", Failure: "cannot probe addresses", On: state.Attachments, MinInterval: minInterval}
+	return state.Schedule{Name: "address conflicts", Failure: "cannot probe addresses", MinInterval: minInterval,
+		On: state.Attachments | state.MembershipResult}
 }
 
 // Start implements state.Starter: it listens for announcements and failovers.
-func (t *Task) Start(ctx context.Context, _ func()) error {
+func (t *Task) Start(ctx context.Context, wake func()) error {
+	t.wake = wake
 	for failure, watch := range map[string]func(context.Context) error{
 		"cannot listen for machines that announce addresses of containers": t.listen,
 		"cannot watch bonds for failovers":                                 t.watchFailovers,
@@ -146,9 +163,10 @@ func (t *Task) Stop(context.Context) error {
 func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (state.Status, error) {
 	h, err := rtnl.Open()
 	if err != nil {
-		return state.Status{}, err
+		return t.status(ctx, now), err
 	}
 	defer h.Close()
+	t.confirmDuplicates(ctx, h)
 	sources, toProbe, toAnnounce := t.selectAttachments(h, now.Ledger.Attachments)
 	maps.DeleteFunc(t.probed, func(s source, _ probe) bool { return sources[s] == nil })
 	for s, used := range sources {
@@ -166,17 +184,18 @@ func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (state.Status, err
 		t.announcedAll = time.Now()
 		t.errs.Warn("cannot announce the addresses of all containers", t.announceOn(ctx, h, 0))
 	}
-	return state.Status{Again: maxInterval}, nil
+	return t.status(ctx, now), nil
 }
 
 // selectAttachments returns the pools in use, each with the addresses of one attachment, and the attachments to probe, by their interface, and
 // to announce. The next call does not select the latter two again.
 func (t *Task) selectAttachments(h *rtnl.Handle, all []ipam.AttachmentRecord) (sources map[source][]netip.Addr, toProbe map[string][]ipam.AttachmentRecord, toAnnounce map[ipam.AttachmentID]ipam.AttachmentRecord) {
 	sources, toProbe, toAnnounce = make(map[source][]netip.Addr), make(map[string][]ipam.AttachmentRecord), make(map[ipam.AttachmentID]ipam.AttachmentRecord)
-	latest, now := t.checked, time.Now()
+	latest, now, first := t.checked, time.Now(), t.synced.IsZero() // the last agent may have known of duplicates
 	for _, a := range all {
 		// In VXLAN segments, the agents know who has which address.
-		if len(a.Addresses) == 0 || now.Sub(a.Since).Abs() >= probeFor || a.Shared.Segment.VNI != 0 {
+		isNew := now.Sub(a.Since).Abs() < probeFor
+		if len(a.Addresses) == 0 || !isNew && !first || a.Shared.Segment.VNI != 0 {
 			continue
 		}
 		device := parentOf(h, a).Name
@@ -184,7 +203,7 @@ func (t *Task) selectAttachments(h *rtnl.Handle, all []ipam.AttachmentRecord) (s
 			continue
 		}
 		repeatAt := a.Since.Add(repeatAfter)
-		repeat := repeatAt.After(t.synced) && !repeatAt.After(now)
+		repeat := isNew && repeatAt.After(t.synced) && !repeatAt.After(now)
 		if repeat {
 			toAnnounce[a.Attachment] = a
 		}
@@ -193,7 +212,7 @@ func (t *Task) selectAttachments(h *rtnl.Handle, all []ipam.AttachmentRecord) (s
 		}
 		s := source{ipam.Pool{Name: a.Pool, UID: a.PoolUID}.ID(), device}
 		sources[s] = a.Addresses
-		if repeat || a.Since.After(t.checked) && !t.wasProbed(s, a.Addresses) {
+		if first || repeat || a.Since.After(t.checked) && !t.wasProbed(s, a.Addresses) {
 			toProbe[device] = append(toProbe[device], a)
 		}
 		if a.Since.After(latest) {
@@ -314,20 +333,24 @@ func (t *Task) probeAttachments(ctx context.Context, device string, all []ipam.A
 	for _, c := range found {
 		if a := owners[c.Addr]; c.MAC.String() != a.MAC && !t.isProxy(device, c.MAC) {
 			inConflict = append(inConflict, a.Attachment)
-			t.report(ctx, a, c.Addr, fmt.Sprintf("%s answers for it on %q", c.MAC, device))
+			t.report(ctx, a, c.Addr, c.MAC.String(), fmt.Sprintf("answers for it on %q", device))
 		}
 	}
 	return inConflict
 }
 
-// report adds an event about an address that a container and another machine use, if the container still has it.
-func (t *Task) report(ctx context.Context, a ipam.AttachmentRecord, addr netip.Addr, why string) {
+// report notes an address that a container and the machine with a MAC use, and adds an event, if the container still has it.
+func (t *Task) report(ctx context.Context, a ipam.AttachmentRecord, addr netip.Addr, mac, how string) {
 	if now, _, found, err := t.Ledger.Attachment(ctx, a.Attachment); err != nil || !found || !now.SameVersion(a) {
 		return
 	}
+	t.mu.Lock()
+	t.duplicates[addressOf{a.Attachment, addr}] = duplicate{record: a, mac: mac, due: time.Now().Add(confirmInterval)}
+	t.mu.Unlock()
+	t.wake()
 	t.conflicts.WithLabelValues("running").Inc()
 	t.Events.Add(api.Event{Kind: api.AddressConflict, Pool: a.Pool, Address: addr, Network: a.Attachment.Network, Container: a.Attachment.ContainerID,
-		IfName: a.Attachment.IfName, Message: "a container has an address that another machine uses, too: " + why + "; stop one of them"})
+		IfName: a.Attachment.IfName, Message: "a container has an address that another machine uses, too: " + mac + " " + how + "; stop one of them"})
 }
 
 // probe sends one request for each address, and returns who answers. An interface that is missing or down has no neighbours.
@@ -382,23 +405,31 @@ func (t *Task) listen(ctx context.Context) error {
 		return err
 	}
 	defer h.Close()
-	next := make(map[announcement]time.Time)
 	return acd.WatchClaims(ctx, func(index int, addr netip.Addr, mac net.HardwareAddr) {
 		c := announcement{index, addr, mac.String()}
-		if time.Now().Before(next[c]) {
-			return
-		}
-		if len(next) >= maxAnnouncements {
-			maps.DeleteFunc(next, func(_ announcement, at time.Time) bool { return time.Now().After(at) })
-		}
-		if len(next) >= maxAnnouncements {
-			return // a machine invents them
-		}
-		next[c] = time.Now().Add(checkInterval) // a container may have the address by then
-		if t.reportAnnouncement(ctx, h, c) {
-			next[c] = time.Now().Add(reportInterval)
+		if t.isDue(c) && t.reportAnnouncement(ctx, h, c) {
+			t.mu.Lock()
+			defer t.mu.Unlock()
+			t.ignored[c] = time.Now().Add(reportInterval)
 		}
 	})
+}
+
+// isDue reports whether an announcement is to be compared with the addresses of containers.
+func (t *Task) isDue(c announcement) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if time.Now().Before(t.ignored[c]) {
+		return false
+	}
+	if len(t.ignored) >= maxAnnouncements {
+		maps.DeleteFunc(t.ignored, func(_ announcement, until time.Time) bool { return time.Now().After(until) })
+	}
+	if len(t.ignored) >= maxAnnouncements {
+		return false // a machine invents them
+	}
+	t.ignored[c] = time.Now().Add(checkInterval) // a container may have the address by then
+	return true
 }
 
 // reportAnnouncement reports an announcement if a container on the same interface has the address.
@@ -408,7 +439,7 @@ func (t *Task) reportAnnouncement(ctx context.Context, h *rtnl.Handle, c announc
 			continue
 		}
 		if parentOf(h, a).Index == c.index { // the same address may exist on another link
-			t.report(ctx, a, c.addr, c.mac+" announces it")
+			t.report(ctx, a, c.addr, c.mac, "announces it")
 			return true
 		}
 	}

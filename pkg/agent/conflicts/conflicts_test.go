@@ -1,6 +1,7 @@
 package conflicts
 
 import (
+	"context"
 	"fmt"
 	"log/slog"
 	"net"
@@ -16,7 +17,10 @@ import (
 
 	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/client"
+	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/ipam/ledger"
+	"github.com/underlay-cni/underlay/pkg/agent/api"
+	"github.com/underlay-cni/underlay/pkg/agent/containerd"
 	"github.com/underlay-cni/underlay/pkg/agent/event"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/agent/state/statetest"
@@ -42,6 +46,7 @@ type network struct {
 	pool         string
 	age          time.Duration // of new attachments
 	detectionOff bool
+	problems     []api.Problem // of the last sync
 }
 
 func newNetwork(t *testing.T) *network {
@@ -107,7 +112,12 @@ func (n *network) attach(id string, ns ipam.Netns, shared ipam.SharedResources) 
 // sync probes once and returns the quarantined addresses and the events.
 func (n *network) sync() (out []string) {
 	n.Helper()
-	if err := n.host.Do(func() error { _, err := n.task.Sync(n.Context(), n.task.State.Snapshot()); return err }); err != nil {
+	err := n.host.Do(func() error {
+		out, err := n.task.Sync(n.Context(), n.task.State.Snapshot())
+		n.problems = out.Problems
+		return err
+	})
+	if err != nil {
 		n.Fatal(err)
 	}
 	all, err := n.ledger.Addresses(n.Context())
@@ -351,6 +361,65 @@ func TestAttachments(t *testing.T) {
 		}
 	}
 	if diff := cmp.Diff(append(want, text+" announces it; stop one of them"), n.events()); diff != "" {
+		t.Errorf("(-want +got):\n%s", diff)
+	}
+}
+
+// TestDuplicates: an agent that starts finds the duplicates of old containers. Each is a problem, with the name of its
+// container, until the other machine or the container is gone.
+func TestDuplicates(t *testing.T) {
+	t.Parallel()
+	n := newNetwork(t)
+	n.age = time.Hour
+	n.task.Containerd = func(context.Context) (containerd.Inventory, error) {
+		return containerd.Inventory{Containers: []containerd.Container{{Namespace: "default", ID: "4f1c", Labels: map[string]string{"nerdctl/name": "web"}}}}, nil
+	}
+	n.use("192.0.2.2", "192.0.2.3")
+	n.add("default-4f1c", n.container())
+	other := n.add("other", n.container())
+	want := func(when string, containers ...string) {
+		t.Helper()
+		for key, d := range n.task.duplicates {
+			d.due = time.Time{}
+			n.task.duplicates[key] = d
+		}
+		n.sync()
+		var got []string
+		for _, p := range n.problems {
+			got = append(got, strings.TrimSuffix(p.Message, " on network lan, which the machine with the MAC address "+otherMAC+" uses, too"))
+		}
+		if diff := cmp.Diff(containers, got); diff != "" {
+			t.Errorf("%s (-want +got):\n%s", when, diff)
+		}
+	}
+	const web = "container web has the address 192.0.2.2"
+	for range maxUnanswered + 1 {
+		want("while the machine answers", web, "container other has the address 192.0.2.3")
+	}
+	if _, err := n.ledger.Ledger.Release(t.Context(), ipam.ReleaseRequest{Attachment: other.Attachment}); err != nil {
+		t.Fatal(err)
+	}
+	statetest.Read(t, n.task.State)
+	testutil.Batch(t, n.other, "ip", "addr flush dev eth0")
+	for range maxUnanswered - 1 {
+		want("while answers may be lost", web)
+	}
+	want("after the machine has stopped")
+}
+
+// TestForeignBlock: a pod with an address in the block of another node is a problem that names both sides.
+func TestForeignBlock(t *testing.T) {
+	t.Parallel()
+	now := &state.Snapshot{Results: state.Results{Membership: &state.Membership{Conflicts: []datastore.BlockSpec{
+		{Pool: "lan", CIDR: netip.MustParsePrefix("192.0.2.2/32"), Node: "70ba127a", InUse: true, Owner: "shop/db"}}}}}
+	now.Cluster.Nodes = []datastore.Node{{Meta: datastore.Meta{Name: "70ba127a"}, NodeSpec: datastore.NodeSpec{Hostname: "h2"}}}
+	for pool, pod := range map[string]string{"lan": "shop/web", "of another tenant": "red/web"} {
+		now.Ledger.Attachments = append(now.Ledger.Attachments,
+			ipam.AttachmentRecord{PoolUID: pool, Owner: pod, Addresses: []netip.Addr{netip.MustParseAddr("192.0.2.2"), netip.MustParseAddr("2001:db8::2")}})
+	}
+	want := []api.Problem{{Name: "DuplicateAddress", Fix: "restart pod shop/web, so that it gets another address",
+		Message: "pod shop/web has the address 192.0.2.2, which belongs to host h2 and is used there by pod shop/db"}}
+	if diff := cmp.Diff(want, new(Task).status(t.Context(), now).Problems); diff != "" {
 		t.Errorf("(-want +got):\n%s", diff)
 	}
 }

@@ -2,6 +2,7 @@
 package containerd
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -49,6 +50,19 @@ type Container struct {
 
 // FullID is the container ID that ctr and nerdctl pass to plugins. For Kubernetes, containerd passes the ID of the sandbox.
 func (c Container) FullID() string { return c.Namespace + "-" + c.ID }
+
+// Name is the name that the user has given to a container: nerdctl keeps it in a label, and for ctr it is the ID.
+func (c Container) Name() string { return cmp.Or(c.Labels["nerdctl/name"], c.ID) }
+
+// NameOf returns the name of the container that plugins know by an ID; the ID itself if containerd has no such container.
+func (i Inventory) NameOf(fullID string) string {
+	for _, c := range i.Containers {
+		if c.FullID() == fullID {
+			return c.Name()
+		}
+	}
+	return fullID
+}
 
 // Read reads the inventory of the containerd on a socket. The error is fs.ErrNotExist if there is no socket, and
 // may be ErrStopped, too.

@@ -140,16 +140,16 @@ func deny(networks map[string]map[string]*part) (denied []*part) {
 	}
 }
 
-// compile returns the tables of package guard, and the interfaces that policies isolate. If the tables have no room for all policies, those of
-// the namespaces that need the most allow nothing.
-func (t *Task) compile(networks map[string]*network) (guard.Policies, []api.Isolation) {
+// compile returns the tables of package guard, the interfaces that policies isolate, and the policies without effect. If the tables have no room
+// for all policies, those of the namespaces that need the most allow nothing.
+func (t *Task) compile(networks map[string]*network) (guard.Policies, []api.Isolation, findings) {
 	all := t.compileAll(networks)
 	for _, e := range all.invalid {
 		t.source.Warn(e)
 	}
 	out := guard.Policies{Identities: make(map[guard.NetworkPrefix]uint32), Rules: make(map[guard.Rule]struct{}), Endpoints: make(map[int]guard.EndpointPolicy)}
 	out.Owners = make(map[guard.NetworkPrefix]guard.Owner)
-	isolated, unguarded := []api.Isolation{}, make(map[string]bool)
+	isolated, found := []api.Isolation{}, findings{invalid: all.invalid}
 	for _, key := range slices.Sorted(maps.Keys(networks)) {
 		for _, p := range all.parts[key] {
 			number := networkNumber(p.input.Network)
@@ -158,14 +158,15 @@ func (t *Task) compile(networks map[string]*network) (guard.Policies, []api.Isol
 			}
 			maps.Copy(out.Rules, p.Rules)
 			t.setOwners(out.Owners, networks[key], p)
+			found.addUnguarded(networks[key], p.Isolating)
 		}
-		isolated = append(isolated, t.setEndpoints(out.Endpoints, networks[key], all.parts[key], unguarded)...)
+		isolated = append(isolated, t.setEndpoints(out.Endpoints, networks[key], all.parts[key])...)
 	}
-	t.unguarded, t.owners = unguarded, out.Owners
+	t.owners = out.Owners
 	slices.SortFunc(isolated, func(a, b api.Isolation) int {
 		return cmp.Or(cmp.Compare(a.Network, b.Network), cmp.Compare(a.Container, b.Container), cmp.Compare(a.IfName, b.IfName))
 	})
-	return out, isolated
+	return out, isolated, found
 }
 
 // setOwners adds the guarded containers that have the addresses of local pods, or had them last.
@@ -188,7 +189,7 @@ func tooLarge(p *networkingv1.NetworkPolicy) *policy.PolicyError {
 }
 
 // setEndpoints adds the endpoints of a network, and returns those that policies isolate.
-func (t *Task) setEndpoints(out map[int]guard.EndpointPolicy, n *network, parts map[string]*part, unguarded map[string]bool) (isolated []api.Isolation) {
+func (t *Task) setEndpoints(out map[int]guard.EndpointPolicy, n *network, parts map[string]*part) (isolated []api.Isolation) {
 	known := map[types.NamespacedName]bool{{}: true} // without a pod, no policy applies
 	for _, p := range n.input.Pods {
 		known[p.Name] = p.Local && !p.HostNetwork // else it replaces a pod whose container still runs here
@@ -206,16 +207,12 @@ func (t *Task) setEndpoints(out map[int]guard.EndpointPolicy, n *network, parts 
 			p.Policy = 0 // it has no rules
 		}
 		for _, e := range endpoints {
-			isolates := p.Ingress || p.Egress
-			switch {
-			case e.isNew:
-			case e.index != 0:
-				out[e.index] = guard.EndpointPolicy{Network: networkNumber(from.input.Network), Policy: p.Policy, Ingress: p.Ingress, Egress: p.Egress}
-				if isolates {
-					isolated = append(isolated, api.Isolation{Network: n.name, Container: e.ContainerID, IfName: e.IfName, Ingress: by.Ingress, Egress: by.Egress})
-				}
-			case isolates:
-				t.reportUnguarded(e, by, unguarded)
+			if e.index == 0 {
+				continue
+			}
+			out[e.index] = guard.EndpointPolicy{Network: networkNumber(from.input.Network), Policy: p.Policy, Ingress: p.Ingress, Egress: p.Egress}
+			if p.Ingress || p.Egress {
+				isolated = append(isolated, api.Isolation{Network: n.name, Container: e.ContainerID, IfName: e.IfName, Ingress: by.Ingress, Egress: by.Egress})
 			}
 		}
 	}

@@ -2,16 +2,13 @@ package enforcer
 
 import (
 	"context"
-	"fmt"
 	"net/netip"
 	"slices"
-	"strings"
 
 	"k8s.io/apimachinery/pkg/types"
 
 	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/client"
-	"github.com/underlay-cni/underlay/pkg/agent/api"
 	"github.com/underlay-cni/underlay/pkg/agent/policy"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/guard"
@@ -141,18 +138,4 @@ func (t *Task) attachments(ctx context.Context, now *state.Snapshot, h *rtnl.Han
 		all[i].Addresses = slices.DeleteFunc(addrs, netip.Addr.IsLinkLocalUnicast)
 	}
 	return all, indexes, nil
-}
-
-// reportUnguarded reports policies that have no effect on a container, once for each network. reported are those that exist.
-func (t *Task) reportUnguarded(e endpoint, by policy.Names, reported map[string]bool) {
-	names := slices.Concat(by.Ingress, by.Egress)
-	slices.Sort(names)
-	policies := strings.Join(slices.Compact(names), ", ")
-	key := e.Network + " " + policies
-	if !t.unguarded[key] && !reported[key] {
-		t.Events.Add(api.Event{Kind: api.InvalidPolicy, Network: e.Network, Container: e.ContainerID, IfName: e.IfName,
-			Message: fmt.Sprintf(`policy %s selects container %s on network %s, which has no guard; set "guard": true in the configuration of the network, and restart the container`,
-				policies, e.ContainerID, e.Network)})
-	}
-	reported[key] = true
 }

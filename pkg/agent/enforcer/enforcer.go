@@ -21,6 +21,7 @@ import (
 	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/client"
 	"github.com/underlay-cni/underlay/ipam/ledger"
+	"github.com/underlay-cni/underlay/pkg/agent/api"
 	"github.com/underlay-cni/underlay/pkg/agent/event"
 	"github.com/underlay-cni/underlay/pkg/agent/policy"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
@@ -60,15 +61,22 @@ type Source interface {
 	Unreported() []ipam.AttachmentRecord
 	// Warn reports an invalid policy to its author. It does not block.
 	Warn(*policy.PolicyError)
+	// Problems returns what is wrong with the policies, as far as the last call of Pods has shown. It leaves out what only
+	// the compiler finds.
+	Problems() []api.Problem
+	// Describe returns what people call a pod of Pods, such as "container web".
+	Describe(types.NamespacedName) string
 }
 
 // Config of a Task.
 type Config struct {
 	Ledger *client.Client
-	// Watch begins to watch policies. With OnDemand it is called when the first container needs them, since it costs requests.
-	Watch    func(ctx context.Context, changed func()) (Source, error)
-	OnDemand bool
-	Log      *slog.Logger
+	// Watch begins to watch policies, and all pods that they may name.
+	Watch func(ctx context.Context, changed func()) (Source, error)
+	// WatchLocal may be nil. Else Watch is called only when the first guarded container needs it, since it costs requests.
+	// A node with other containers calls WatchLocal, whose source has only the pods of this node, to find policies without effect.
+	WatchLocal func(ctx context.Context, changed func()) (Source, error)
+	Log        *slog.Logger
 	// Events and Registry take what the programs have dropped.
 	Events   *event.Log
 	Registry prometheus.Registerer
@@ -77,11 +85,14 @@ type Config struct {
 // Task writes network policies to the eBPF maps; see the package comment.
 type Task struct {
 	Config
-	host    *rtnl.Handle
-	wake    func()
-	source  Source
-	errors  event.ErrorLog
-	started time.Time
+	host   *rtnl.Handle
+	wake   func()
+	source Source
+	// local is the source of WatchLocal, until stopLocal is called; else nil.
+	local     Source
+	stopLocal context.CancelFunc
+	errors    event.ErrorLog
+	started   time.Time
 	// upgraded: since its start, the agent has replaced the programs of another version, or found none.
 	upgraded bool
 	// triedFence: the agent has started the fence, or the kernel has refused it.
@@ -92,8 +103,9 @@ type Task struct {
 	open     []string        // networks without policies, as plugins know them
 	// written are the policies in the eBPF maps; nil if that is not known.
 	written *guard.Policies
-	// unguarded are the policies without effect that were reported, and still exist.
-	unguarded map[string]bool
+	// ofPolicies are the problems of the policies that were compiled last. seen has when each problem last existed.
+	ofPolicies []api.Problem
+	seen       map[api.Problem]time.Time
 	// result is that of the last policies that were written.
 	result state.Policies
 	// guarded has the host ends, by index, that were found to have the programs since the last resync.
@@ -113,6 +125,7 @@ type Task struct {
 // New makes a Task.
 func New(c Config) *Task {
 	t := &Task{Config: c, started: time.Now(), guarded: make(map[int]bool), errors: event.ErrorLog{Log: c.Log}, compiled: make(map[string]bool), reported: make(map[eventKey]time.Time),
+		seen:     make(map[api.Problem]time.Time),
 		dropped:  prometheus.NewCounterVec(prometheus.CounterOpts{Name: "underlay_guard_dropped_packets_total", Help: "Packets of guarded containers that were dropped, by reason."}, []string{"reason"}),
 		flows:    prometheus.NewGauge(prometheus.GaugeOpts{Name: "underlay_guard_flows", Help: "Flows of containers with network policies."}),
 		maxFlows: prometheus.NewGauge(prometheus.GaugeOpts{Name: "underlay_guard_flows_limit", Help: "Flows that the table of the host has room for."})}
@@ -133,8 +146,8 @@ func (t *Task) Schedule() state.Schedule {
 // Start implements state.Starter. From then on, new containers wait for their policies.
 func (t *Task) Start(ctx context.Context, wake func()) (err error) {
 	t.wake = wake
-	if !t.OnDemand {
-		if err := t.watch(ctx); err != nil {
+	if t.WatchLocal == nil {
+		if t.source, err = t.watch(ctx, t.Watch); err != nil {
 			return err
 		}
 	}
@@ -163,12 +176,11 @@ func (t *Task) Stop(ctx context.Context) error {
 }
 
 // watch begins to watch policies, and triggers a sync when all are known.
-func (t *Task) watch(ctx context.Context) error {
-	source, err := t.Watch(ctx, t.wake)
+func (t *Task) watch(ctx context.Context, watch func(context.Context, func()) (Source, error)) (Source, error) {
+	source, err := watch(ctx, t.wake)
 	if err != nil {
-		return err
+		return nil, err
 	}
-	t.source = source
 	go func() {
 		for !source.Synced() {
 			select {
@@ -179,7 +191,7 @@ func (t *Task) watch(ctx context.Context) error {
 		}
 		t.wake()
 	}()
-	return nil
+	return source, nil
 }
 
 // Sync implements state.Task.
@@ -189,7 +201,7 @@ func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status,
 		clear(t.guarded)
 	}
 	err = t.sync(ctx, now, t.host)
-	out.Policies = new(t.result)
+	out.Policies, out.Problems = new(t.result), t.policyProblems()
 	if t.awaitsSources(now) {
 		out.Again = max(time.Millisecond, sourcesTimeout-time.Since(t.started))
 	}
@@ -204,19 +216,22 @@ func (t *Task) awaitsSources(now *state.Snapshot) bool {
 // sync goes on after errors, and joins them.
 func (t *Task) sync(ctx context.Context, now *state.Snapshot, h *rtnl.Handle) error {
 	loaded, err := t.maintain(ctx, now, h)
-	if t.source == nil && loaded {
-		if watchErr := t.watch(ctx); watchErr != nil {
+	if t.WatchLocal != nil && !loaded {
+		t.result = state.Policies{}
+		return errors.Join(err, t.checkLocal(ctx, now))
+	}
+	t.endLocal()
+	if t.source == nil {
+		var watchErr error
+		if t.source, watchErr = t.watch(ctx, t.Watch); watchErr != nil {
 			return errors.Join(err, watchErr)
 		}
 	}
 	switch {
-	case t.source == nil, t.OnDemand && !loaded:
-		t.result = state.Policies{}
-		return err
 	case !t.source.Synced():
 		return err
 	case !loaded && !t.source.Any():
-		t.result = state.Policies{}
+		t.result, t.ofPolicies = state.Policies{}, t.source.Problems()
 		return errors.Join(err, t.setOpenNetworks(nil))
 	}
 	return errors.Join(err, t.enforce(ctx, now, h, loaded))
@@ -360,7 +375,8 @@ func (t *Task) enforce(ctx context.Context, now *state.Snapshot, h *rtnl.Handle,
 	if err := errors.Join(errs...); err != nil {
 		return errors.Join(err, openErr)
 	}
-	tables, isolated := t.compile(networks)
+	tables, isolated, found := t.compile(networks)
+	t.ofPolicies = found.problems(t.source, now.Cluster.Networks)
 	tables.Seed = true
 	if loaded {
 		g, err := guard.Open(ctx, t.Ledger.RunDir())

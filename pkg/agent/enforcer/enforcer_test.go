@@ -29,11 +29,13 @@ import (
 
 	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/client"
+	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/pkg/agent/api"
 	"github.com/underlay-cni/underlay/pkg/agent/event"
 	"github.com/underlay-cni/underlay/pkg/agent/policy"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/agent/state/statetest"
+	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
 	"github.com/underlay-cni/underlay/pkg/guard"
 	"github.com/underlay-cni/underlay/pkg/link"
 	"github.com/underlay-cni/underlay/pkg/netns"
@@ -60,6 +62,10 @@ func (s *source) Synced() bool { return !s.unsynced.Load() }
 func (s *source) Any() bool    { return len(s.policies) > 0 }
 
 func (s *source) Warn(e *policy.PolicyError) { s.warned[e.Policy.Namespace] = true }
+
+func (s *source) Problems() []api.Problem { return nil }
+
+func (s *source) Describe(pod types.NamespacedName) string { return "pod " + pod.String() }
 
 func (s *source) Unreported() []ipam.AttachmentRecord { return nil }
 
@@ -239,7 +245,8 @@ func TestUnsynced(t *testing.T) {
 		b := newBed(t)
 		b.unsynced.Store(true)
 		b.Watch = func(context.Context, func()) (Source, error) { return b.source, nil }
-		if err := errors.Join(b.watch(t.Context()), b.syncNow()); err != nil {
+		_, err := b.watch(t.Context(), b.Watch)
+		if err := errors.Join(err, b.syncNow()); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(time.Second)
@@ -528,7 +535,7 @@ func TestMovedPod(t *testing.T) {
 		for _, n := range networks {
 			n.input, _ = b.Input(n.name, n.primary)
 		}
-		if tables, _ := b.compile(networks); len(tables.Endpoints) != tt.written {
+		if tables, _, _ := b.compile(networks); len(tables.Endpoints) != tt.written {
 			t.Errorf("%+v: endpoints %v", tt, tables.Endpoints)
 		}
 	}
@@ -548,7 +555,7 @@ func TestPrimaryAndSecondary(t *testing.T) {
 	for _, n := range networks {
 		n.input, _ = b.Input(n.name, n.primary)
 	}
-	tables, isolated := b.compile(networks)
+	tables, isolated, _ := b.compile(networks)
 	if secondary, primary := tables.Endpoints[1], tables.Endpoints[2]; !secondary.Ingress || primary.Ingress || secondary.Network == primary.Network {
 		t.Errorf("endpoints %+v", tables.Endpoints)
 	}
@@ -557,23 +564,46 @@ func TestPrimaryAndSecondary(t *testing.T) {
 	}
 }
 
-// TestUnguarded: a policy that selects a container without guard is reported once, and the container is not isolated.
+// TestUnguarded: a policy that selects a container without guard is a problem until the policy is gone, and is one event. The
+// container is not isolated. That also holds on a node that does not watch the pods of the cluster.
 func TestUnguarded(t *testing.T) {
 	t.Parallel()
-	b := newBed(t)
-	b.policies = map[string][]*networkingv1.NetworkPolicy{"lan": onlyFromWeb()}
-	attachments := []ipam.AttachmentRecord{{Attachment: ipam.AttachmentID{Network: "lan", ContainerID: "db", IfName: "eth0"}}}
-	for range 2 {
-		pods, _ := b.Pods(t.Context(), attachments)
-		networks := group(attachments, []int{0}, pods)
-		networks["lan eth0"].input, _ = b.Input("lan", true)
-		if tables, isolated := b.compile(networks); len(tables.Endpoints)+len(isolated) > 0 {
-			t.Errorf("endpoints %v, isolations %v", tables.Endpoints, isolated)
+	for _, onDemand := range []bool{false, true} {
+		b := newBed(t)
+		if onDemand {
+			b.Task.source, b.WatchLocal = nil, func(context.Context, func()) (Source, error) { return b.source, nil }
 		}
-	}
-	events, _ := b.Events.After(0)
-	if len(events) != 1 || !strings.HasPrefix(events[0].Message, "policy default/db selects container db on network lan, which has no guard") {
-		t.Errorf("events %v", events)
+		b.policies = map[string][]*networkingv1.NetworkPolicy{"lan": onlyFromWeb()}
+		conf, err := ipam.Load([]byte(`{"subnet":"192.0.2.0/24"}`), "lan", nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, name := range []string{"db", "web"} {
+			id := ipam.AttachmentID{Network: "lan", ContainerID: name, IfName: "eth0"}
+			if _, err := b.Ledger.Allocate(t.Context(), ipam.AllocateRequest{Attachment: id, Pool: conf.Pool}); err != nil {
+				t.Fatal(err)
+			}
+		}
+		const message = "policy default/db has no effect on containers without guard on network lan: pod default/db"
+		for fix, networks := range map[string][]datastore.Network{
+			`set "guard": true in the configuration`:    nil,
+			"set spec.guard in the Network":             {{Meta: datastore.Meta{Name: "lan"}}},
+			"they started before the Network had guard": {{Meta: datastore.Meta{Name: "lan"}, Spec: v1alpha1.NetworkSpec{Guard: &v1alpha1.Guard{}}}},
+		} {
+			for range 2 {
+				err := b.syncNow(func(now *state.Snapshot) { now.Cluster.Networks = networks })
+				if got := b.ofPolicies; err != nil || len(got) != 1 || got[0].Message != message || !strings.Contains(got[0].Fix, fix) || len(b.result.Isolations) > 0 {
+					t.Errorf("on demand %t: problems %v, isolations %v, error %v; want the fix %q", onDemand, got, b.result.Isolations, err, fix)
+				}
+			}
+		}
+		if events, _ := b.Events.After(0); len(events) != 3 || !strings.HasPrefix(events[0].Message, message) {
+			t.Errorf("on demand %t: events %v, want one for each fix", onDemand, events)
+		}
+		b.policies = nil
+		if err := b.syncNow(); err != nil || len(b.ofPolicies) > 0 {
+			t.Errorf("on demand %t: without the policy: %v, %v", onDemand, b.ofPolicies, err)
+		}
 	}
 }
 
@@ -618,7 +648,10 @@ func TestTooManyEntries(t *testing.T) {
 		for i := range tt.pods {
 			n.input.Pods = append(n.input.Pods, policy.Pod{Name: types.NamespacedName{Namespace: "large"}, Addresses: []netip.Addr{netip.AddrFrom16([16]byte{0xfd, 13: byte(i >> 16), 14: byte(i >> 8), 15: byte(i)})}})
 		}
-		tables, isolated := b.compile(map[string]*network{"lan": n})
+		tables, isolated, found := b.compile(map[string]*network{"lan": n})
+		if got := fmt.Sprint(found.problems(b.source, nil)); strings.Contains(got, "the containers that it selects have no connections") != tt.denied {
+			t.Errorf("%s: the problems are %s", tt.name, got)
+		}
 		rules := make(map[uint32]int)
 		for r := range tables.Rules {
 			rules[r.Policy]++
@@ -650,7 +683,7 @@ func TestNewPod(t *testing.T) {
 	n := group(attachments, []int{1, 2}, pods)["lan eth0"]
 	n.input, _ = b.Input("lan", true)
 	n.setAddresses()
-	tables, _ := b.compile(map[string]*network{"lan eth0": n})
+	tables, _, _ := b.compile(map[string]*network{"lan eth0": n})
 	if _, ok := tables.Identities[guard.NetworkPrefix{Network: networkNumber("lan eth0"), Prefix: netip.PrefixFrom(web, 32)}]; !ok {
 		t.Errorf("identities %v, want one of %s", tables.Identities, web)
 	}
@@ -693,7 +726,7 @@ func TestOwners(t *testing.T) {
 			}}
 			n.setAddresses()
 		}
-		tables, _ := b.compile(networks)
+		tables, _, _ := b.compile(networks)
 		return len(tables.Identities), slices.Collect(maps.Values(tables.Owners))
 	}
 	for _, holder := range []string{"web", ""} {

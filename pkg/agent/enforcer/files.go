@@ -19,8 +19,8 @@ import (
 	"github.com/underlay-cni/underlay/ipam/ledger"
 	"github.com/underlay-cni/underlay/pkg/agent/api"
 	"github.com/underlay-cni/underlay/pkg/agent/containerd"
-	"github.com/underlay-cni/underlay/pkg/agent/event"
 	"github.com/underlay-cni/underlay/pkg/agent/policy"
+	"github.com/underlay-cni/underlay/pkg/agent/state"
 )
 
 const (
@@ -53,8 +53,6 @@ type FilesConfig struct {
 	StateFile string
 	// Containerd returns the containers of containerd.
 	Containerd func(context.Context) (containerd.Inventory, error)
-	// Events takes what is wrong with files.
-	Events *event.Log
 }
 
 // Files is the Source of a host without Kubernetes. It reads policies from files, which have manifests of the kinds NetworkPolicy and
@@ -62,24 +60,21 @@ type FilesConfig struct {
 // in namespace default.
 type Files struct {
 	FilesConfig
-	latest atomic.Pointer[[]*networkingv1.NetworkPolicy]
+	latest atomic.Pointer[contents]
 
 	// These are as they were when Pods was called.
 	policies   []*networkingv1.NetworkPolicy
 	namespaces map[string]map[string]string
 	pods       map[string]map[types.NamespacedName]policy.Pod // by network
-
-	// ambiguous are the IDs that several containers have, and that were reported.
-	ambiguous map[string]bool
-	// unused are the texts of reportUnused that were reported.
-	unused map[string]bool
-	// warned are the texts of Warn that were reported.
-	warned map[string]bool
+	// found has the problems that Pods has found.
+	found state.Status
+	// names has what people call each container.
+	names map[types.NamespacedName]string
 }
 
 // WatchFiles reads the files, and follows their changes until ctx ends. changed is called after each.
 func WatchFiles(ctx context.Context, c FilesConfig, changed func()) *Files {
-	s := &Files{FilesConfig: c, warned: make(map[string]bool)}
+	s := &Files{FilesConfig: c}
 	f := newFolder(c)
 	update := func() { s.latest.Store(new(f.read())) }
 	known := f.fingerprint()
@@ -95,12 +90,13 @@ func WatchFiles(ctx context.Context, c FilesConfig, changed func()) *Files {
 func (s *Files) Synced() bool { return true }
 
 // Any reports whether there are policies.
-func (s *Files) Any() bool { return len(*s.latest.Load()) > 0 }
+func (s *Files) Any() bool { return len(s.latest.Load().policies) > 0 }
 
 // Pods returns the container of each attachment, as a pod. Without policies, it does not ask containerd.
 func (s *Files) Pods(ctx context.Context, attachments []ipam.AttachmentRecord) ([]types.NamespacedName, error) {
 	out := make([]types.NamespacedName, len(attachments))
-	s.policies, s.namespaces, s.pods = *s.latest.Load(), make(map[string]map[string]string), make(map[string]map[types.NamespacedName]policy.Pod)
+	s.policies, s.namespaces, s.pods = s.latest.Load().policies, make(map[string]map[string]string), make(map[string]map[types.NamespacedName]policy.Pod)
+	s.found, s.names = state.Status{}, make(map[types.NamespacedName]string)
 	if len(s.policies) == 0 || len(attachments) == 0 {
 		return out, nil
 	}
@@ -116,7 +112,8 @@ func (s *Files) Pods(ctx context.Context, attachments []ipam.AttachmentRecord) (
 		maps.Copy(s.namespaces[name], labels)
 		s.namespaces[name][corev1.LabelMetadataName] = name // as in Kubernetes
 	}
-	containers, sandboxes := s.byFullID(all.Containers), make(map[string]bool)
+	containers, ambiguous := s.byFullID(all.Containers)
+	sandboxes := make(map[string]bool)
 	for _, c := range all.Containers {
 		sandboxes[c.ID] = sandboxes[c.ID] || c.Namespace == criNamespace
 	}
@@ -125,7 +122,7 @@ func (s *Files) Pods(ctx context.Context, attachments []ipam.AttachmentRecord) (
 		c, ok := containers[id]
 		switch {
 		case ok:
-		case slices.Contains(clients, a.Runtime), s.ambiguous[id]:
+		case slices.Contains(clients, a.Runtime), ambiguous[id]:
 			out[i].Name = id // not selected, and not without policies either
 			continue
 		case ledger.IsUnknown(a.Attachment), a.Runtime == "containerd", a.Runtime == "" && sandboxes[id]:
@@ -134,6 +131,7 @@ func (s *Files) Pods(ctx context.Context, attachments []ipam.AttachmentRecord) (
 			c = containerd.Container{Namespace: corev1.NamespaceDefault, ID: id}
 		}
 		out[i] = types.NamespacedName{Namespace: c.Namespace, Name: c.ID}
+		s.names[out[i]] = c.Name()
 		network := s.pods[a.Attachment.Network]
 		if network == nil {
 			network = make(map[types.NamespacedName]policy.Pod)
@@ -149,8 +147,8 @@ func (s *Files) Pods(ctx context.Context, attachments []ipam.AttachmentRecord) (
 
 // byFullID returns the containers by the ID that plugins know. Container b-c of namespace a has the same one as container c of namespace a-b:
 // both are left out, so that neither gets the connections of the other.
-func (s *Files) byFullID(all []containerd.Container) map[string]containerd.Container {
-	out, ambiguous := make(map[string]containerd.Container, len(all)), make(map[string]bool)
+func (s *Files) byFullID(all []containerd.Container) (out map[string]containerd.Container, ambiguous map[string]bool) {
+	out, ambiguous = make(map[string]containerd.Container, len(all)), make(map[string]bool)
 	for _, c := range all {
 		id := c.FullID()
 		other, ok := out[id]
@@ -159,19 +157,15 @@ func (s *Files) byFullID(all []containerd.Container) map[string]containerd.Conta
 		}
 		if ok {
 			ambiguous[id] = true
-			if !s.ambiguous[id] {
-				s.Events.Add(api.Event{Kind: api.InvalidPolicy, Container: id, Message: fmt.Sprintf(
-					"containers %s/%s and %s/%s have the same ID for plugins, so that it is not clear which policies select them; they are cut off from the network until one is renamed",
-					other.Namespace, other.ID, c.Namespace, c.ID)})
-			}
+			s.found.Problem("AmbiguousContainer", fmt.Sprintf("containers %s/%s and %s/%s have the same ID for plugins, so that it is not clear which policies select them",
+				other.Namespace, other.ID, c.Namespace, c.ID), "they are cut off from the network until one is renamed")
 		}
 		out[id] = c
 	}
 	for id := range ambiguous {
 		delete(out, id)
 	}
-	s.ambiguous = ambiguous
-	return out
+	return out, ambiguous
 }
 
 // Input returns the policies of a network, and the containers on it, as they were when Pods was called.
@@ -202,8 +196,8 @@ func networksOf(annotations map[string]string) (names []string, ok bool) {
 	return names, ok
 }
 
-// reportUnused reports the networks and namespaces that policies name and the host does not have, which may be misspelled. It
-// reports each once while the policy has it. Without containers, nothing is left open, and the names may yet appear.
+// reportUnused notes the networks and namespaces that policies name and the host does not have. They may be misspelled, or
+// exist on other hosts with the same files. Without containers, nothing is left open, and the names may yet appear.
 func (s *Files) reportUnused(attachments []ipam.AttachmentRecord) {
 	if len(s.pods) == 0 {
 		return
@@ -212,33 +206,37 @@ func (s *Files) reportUnused(attachments []ipam.AttachmentRecord) {
 	for _, a := range attachments {
 		networks[a.Attachment.Network] = true
 	}
-	reported := make(map[string]bool)
-	check := func(exists bool, format string, args ...any) {
-		text := fmt.Sprintf(format, args...)
-		if !exists && !s.unused[text] && !reported[text] {
-			s.Events.Add(api.Event{Kind: api.InvalidPolicy, Message: text})
-		}
-		reported[text] = !exists || s.unused[text]
-	}
 	for _, p := range s.policies {
-		check(s.namespaces[p.Namespace] != nil, "policy %s/%s selects no container, because containerd has no namespace %[1]s; "+
-			"unless that is created later, correct metadata.namespace", p.Namespace, p.Name)
+		if s.namespaces[p.Namespace] == nil {
+			s.found.Notice("PolicyNotApplied", fmt.Sprintf("policy %s/%s selects no container, because containerd has no namespace %[1]s", p.Namespace, p.Name),
+				"unless that is created later, correct metadata.namespace")
+		}
 		names, _ := networksOf(p.Annotations)
 		for _, name := range names {
-			check(networks[name], "policy %s/%s names network %s, which no container of this host is on; "+
-				"unless they start later, correct the annotation %s; see: underlayctl attachment list", p.Namespace, p.Name, name, policy.ForAnnotation)
+			if !networks[name] {
+				s.found.Notice("PolicyNotApplied", fmt.Sprintf("policy %s/%s names network %s, which no container of this host is on", p.Namespace, p.Name, name),
+					"unless they start later, correct the annotation "+policy.ForAnnotation+"; see: underlayctl attachment list")
+			}
 		}
 	}
-	s.unused = reported
 }
 
 // Unreported returns none: policies of files select containers of this host alone.
 func (s *Files) Unreported() []ipam.AttachmentRecord { return nil }
 
-// Warn reports a policy that has too many rules with the containers of this host. All else was reported when its file was read.
-func (s *Files) Warn(e *policy.PolicyError) {
-	if text := e.Error(); !s.warned[text] {
-		s.warned[text] = true
-		s.Events.Add(api.Event{Kind: api.InvalidPolicy, Message: text + "; until this is corrected, the containers that it selects have no connections"})
+// Warn does nothing: the author of a file reads the problems of the host.
+func (s *Files) Warn(*policy.PolicyError) {}
+
+// Problems returns what is wrong with the files, and what policies name in vain.
+func (s *Files) Problems() []api.Problem {
+	latest := s.latest.Load()
+	if len(latest.policies) == 0 { // Pods may not be called any more
+		return latest.Problems
 	}
+	return slices.Concat(latest.Problems, s.found.Problems)
+}
+
+// Describe returns the name of a container.
+func (s *Files) Describe(container types.NamespacedName) string {
+	return "container " + s.names[container]
 }

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"log/slog"
 	"net/netip"
 	"os"
 	"path/filepath"
@@ -18,13 +17,10 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 	"github.com/google/go-cmp/cmp/cmpopts"
-	"github.com/prometheus/client_golang/prometheus"
 	"k8s.io/apimachinery/pkg/types"
-	"k8s.io/apimachinery/pkg/util/validation/field"
 
 	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/pkg/agent/containerd"
-	"github.com/underlay-cni/underlay/pkg/agent/event"
 	"github.com/underlay-cni/underlay/pkg/agent/policy"
 )
 
@@ -120,7 +116,7 @@ func (b *folderBed) write(name, text string) {
 
 // names returns the policies in force, with the number of their ingress rules.
 func (b *folderBed) names() (names []string) {
-	for _, p := range *b.latest.Load() {
+	for _, p := range b.latest.Load().policies {
 		names = append(names, fmt.Sprintf("%s/%s %d", p.Namespace, p.Name, len(p.Spec.Ingress)))
 	}
 	return names
@@ -131,25 +127,22 @@ func TestWatch(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	synctest.Test(t, func(t *testing.T) {
-		b := &folderBed{t: t, FilesConfig: FilesConfig{Dir: filepath.Join(dir, "policies"), StateFile: filepath.Join(dir, "state", "policies.json"), Events: event.NewLog(slog.New(slog.DiscardHandler), prometheus.NewRegistry())}}
+		b := &folderBed{t: t, FilesConfig: FilesConfig{Dir: filepath.Join(dir, "policies"), StateFile: filepath.Join(dir, "state", "policies.json")}}
 		start := func() (stop func()) {
 			ctx, cancel := context.WithCancel(t.Context())
 			b.Files = WatchFiles(ctx, b.FilesConfig, func() { b.changes.Add(1) })
 			return cancel
 		}
-		var seen uint64
-		check := func(step string, changes int, want []string, events ...string) {
+		check := func(step string, changes int, want []string, problems ...string) {
 			t.Helper()
 			time.Sleep(3 * checkInterval)
 			synctest.Wait()
 			var texts []string
-			all, _ := b.Events.After(seen)
-			for _, e := range all {
-				seen = e.Seq
-				texts = append(texts, strings.TrimPrefix(e.Message, b.Dir+"/"))
+			for _, p := range b.Problems() {
+				texts = append(texts, p.String())
 			}
-			if diff := cmp.Diff(want, b.names()); diff != "" || int(b.changes.Load()) != changes || !slices.EqualFunc(events, texts, func(want, got string) bool { return strings.Contains(got, want) }) {
-				t.Errorf("%s: %d changes, want %d; events %q, want %q; policies (-want +got):\n%s", step, b.changes.Load(), changes, texts, events, diff)
+			if diff := cmp.Diff(want, b.names()); diff != "" || int(b.changes.Load()) != changes || !slices.EqualFunc(problems, texts, func(want, got string) bool { return strings.Contains(got, want) }) {
+				t.Errorf("%s: %d changes, want %d; problems %q, want %q; policies (-want +got):\n%s", step, b.changes.Load(), changes, texts, problems, diff)
 			}
 		}
 		stop := start()
@@ -171,15 +164,14 @@ func TestWatch(t *testing.T) {
 			`db.yaml: document 1: unknown field "spec.ingress[0].form"; until this is corrected, the containers that policy default/db selects have no connections`)
 		b.write("web.yml", "spec")
 		b.write("new.yaml", "spec")
-		check("unclear selectors", 4, []string{"default/db 0", "shop/web 2"},
+		check("unclear selectors", 4, []string{"default/db 0", "shop/web 2"}, "db.yaml",
 			"new.yaml: document 1: the document: unexpected string; until this is corrected, no policy of the file applies",
 			"web.yml: document 1: the document: unexpected string; until this is corrected, the last valid version of the file applies")
 		stop()
-		b.Events = event.NewLog(slog.New(slog.DiscardHandler), prometheus.NewRegistry())
 		stop = start()
 		check("restart", 4, []string{"default/db 0", "shop/web 2"}, "db.yaml", "new.yaml", "web.yml")
 		b.write("web.yml", document("  ingress: [{}]\n"))
-		check("corrected, but with the name of another policy", 5, []string{"default/db 0", "default/db 1"},
+		check("corrected, but with the name of another policy", 5, []string{"default/db 0", "default/db 1"}, "db.yaml", "new.yaml",
 			"web.yml: document 1: policy default/db is also in "+b.Dir+"/db.yaml; what either allows is allowed")
 
 		if err := errors.Join(os.Rename(b.Dir, b.Dir+".old"), os.WriteFile(b.Dir, nil, 0o600)); err != nil {
@@ -212,7 +204,7 @@ func TestInput(t *testing.T) {
 	}
 	var failure error
 	asked := 0
-	b := &folderBed{t: t, FilesConfig: FilesConfig{Dir: dir, StateFile: filepath.Join(t.TempDir(), "policies.json"), Events: event.NewLog(slog.New(slog.DiscardHandler), prometheus.NewRegistry()),
+	b := &folderBed{t: t, FilesConfig: FilesConfig{Dir: dir, StateFile: filepath.Join(t.TempDir(), "policies.json"),
 		Containerd: func(context.Context) (containerd.Inventory, error) {
 			asked++
 			return inventory, failure
@@ -268,6 +260,10 @@ func TestInput(t *testing.T) {
 			t.Errorf("labels of the namespace (-want +got):\n%s", diff)
 		}
 	}
+	if got := b.Problems(); len(got) != 2 || !strings.HasPrefix(got[0].Message, "containers a/b-c and a-b/c have the same ID") || got[0].Notice ||
+		!strings.HasPrefix(got[1].Message, "policy default/lan names network dmz") || !got[1].Notice {
+		t.Errorf("problems: %v", got)
+	}
 	failure = errors.New("no answer")
 	if _, err := b.Pods(t.Context(), attachments); !errors.Is(err, failure) {
 		t.Errorf("while containerd does not answer: %v", err)
@@ -283,21 +279,13 @@ func TestInput(t *testing.T) {
 	if pods, err := b.Pods(t.Context(), attachments[5:6]); err != nil || pods[0] != x || b.namespaces["default"] == nil {
 		t.Errorf("without containerd: %v, %v", pods, err)
 	}
-	for range 2 {
-		b.Warn(&policy.PolicyError{Policy: b.policies[0], Fields: field.ErrorList{field.Invalid(field.NewPath("spec"), field.OmitValueType{}, "too many rules")}})
-	}
-	if events, _ := b.Events.After(0); len(events) != 3 || !strings.HasPrefix(events[0].Message, "containers a/b-c and a-b/c have the same ID") ||
-		!strings.HasPrefix(events[1].Message, "policy default/lan names network dmz") ||
-		!strings.HasPrefix(events[2].Message, "policy default/db: spec: Invalid value: too many rules; until this is corrected") {
-		t.Errorf("events: %v", events)
-	}
 }
 
 // filesWith returns the Files of a folder with some files, by name.
 func filesWith(t *testing.T, files map[string]string, read func(context.Context) (containerd.Inventory, error)) *Files {
 	t.Helper()
 	b := &folderBed{t: t, FilesConfig: FilesConfig{Dir: t.TempDir(), StateFile: filepath.Join(t.TempDir(), "policies.json"),
-		Events: event.NewLog(slog.New(slog.DiscardHandler), prometheus.NewRegistry()), Containerd: read}}
+		Containerd: read}}
 	for name, text := range files {
 		b.write(name, text)
 	}
@@ -346,7 +334,7 @@ func TestRuntimes(t *testing.T) {
 	}
 }
 
-// TestNothingIgnored: a policy in the folder applies, or one event says why it does not.
+// TestNothingIgnored: a policy in the folder applies, or one problem says why it does not.
 func TestNothingIgnored(t *testing.T) {
 	t.Parallel()
 	with := func(metadata string) string {
@@ -359,7 +347,7 @@ func TestNothingIgnored(t *testing.T) {
 	for _, tt := range []struct {
 		name, file, text string
 		policies         int // of network lan
-		event            string
+		problem          string
 	}{
 		{"network with a namespace", "db.yaml", policyFor("default/lan"), 1, ""},
 		{"network of another namespace", "db.yaml", policyFor("shop/lan"), 1, ""},
@@ -383,9 +371,8 @@ func TestNothingIgnored(t *testing.T) {
 		if in, err := s.Input("lan", false); err != nil || len(in.Policies) != tt.policies {
 			t.Errorf("%s: %d policies apply, want %d; error: %v", tt.name, len(in.Policies), tt.policies, err)
 		}
-		events, _ := s.Events.After(0)
-		if tt.event == "" && len(events) > 0 || tt.event != "" && (len(events) != 1 || !strings.Contains(events[0].Message, tt.event)) {
-			t.Errorf("%s: the events are %v, want %q", tt.name, events, tt.event)
+		if got := s.Problems(); tt.problem == "" && len(got) > 0 || tt.problem != "" && (len(got) != 1 || !strings.Contains(got[0].String(), tt.problem)) {
+			t.Errorf("%s: the problems are %v, want %q", tt.name, got, tt.problem)
 		}
 	}
 }

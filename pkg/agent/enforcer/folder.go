@@ -15,7 +15,7 @@ import (
 	"golang.org/x/sys/unix"
 	networkingv1 "k8s.io/api/networking/v1"
 
-	"github.com/underlay-cni/underlay/pkg/agent/api"
+	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/fileutil"
 )
 
@@ -28,8 +28,6 @@ type folder struct {
 	FilesConfig
 	// lastValid is the last valid version of each file, by name.
 	lastValid map[string]string
-	// problems that were reported, and still exist.
-	problems map[string]bool
 }
 
 func newFolder(c FilesConfig) *folder {
@@ -93,31 +91,30 @@ func (f *folder) follow(ctx context.Context, known string, changed func()) {
 	}
 }
 
-// read returns the policies of all files. It reports what is wrong with them, once. If the folder cannot be read, it returns the last valid
-// versions.
-func (f *folder) read() (policies []*networkingv1.NetworkPolicy) {
-	problems, valid := make(map[string]bool), make(map[string]string)
-	defer func() {
-		for _, text := range slices.Sorted(maps.Keys(problems)) {
-			if !f.problems[text] {
-				f.Events.Add(api.Event{Kind: api.InvalidPolicy, Message: text})
-			}
-		}
-		f.problems = problems
-	}()
+// contents are the policies of a folder, and the problems of its files.
+type contents struct {
+	policies []*networkingv1.NetworkPolicy
+	state.Status
+}
+
+// read returns the policies of all files. If the folder cannot be read, it returns the last valid versions.
+func (f *folder) read() (out contents) {
+	const invalid, until = "InvalidPolicy", "until this is corrected, "
+	valid := make(map[string]string)
 	names, others, err := f.names()
 	if err != nil {
-		problems[err.Error()+"; until this is corrected, the last valid versions of all files apply"] = true
+		out.Problem(invalid, err.Error(), until+"the last valid versions of all files apply")
 		for _, name := range slices.Sorted(maps.Keys(f.lastValid)) {
 			found, _ := parse([]byte(f.lastValid[name]))
 			for _, m := range found {
-				policies = append(policies, m.policy)
+				out.policies = append(out.policies, m.policy)
 			}
 		}
-		return policies
+		return out
 	}
 	for _, name := range others {
-		problems[fmt.Sprintf("%s: is not read; policies have to be in files of %s whose names end in .yaml, .yml or .json", filepath.Join(f.Dir, name), f.Dir)] = true
+		out.Problem("PolicyNotRead", filepath.Join(f.Dir, name)+": is not read",
+			fmt.Sprintf("policies have to be in files of %s whose names end in .yaml, .yml or .json", f.Dir))
 	}
 	files := make(map[string]string) // by policy
 	for _, name := range names {
@@ -130,36 +127,38 @@ func (f *folder) read() (policies []*networkingv1.NetworkPolicy) {
 		if err != nil {
 			last, ok := f.lastValid[name]
 			if !ok {
-				problems[fmt.Sprintf("%s: %v; until this is corrected, no policy of the file applies", path, err)] = true
+				out.Problem(invalid, fmt.Sprintf("%s: %v", path, err), until+"no policy of the file applies")
 				continue
 			}
-			problems[fmt.Sprintf("%s: %v; until this is corrected, the last valid version of the file applies", path, err)] = true
+			out.Problem(invalid, fmt.Sprintf("%s: %v", path, err), until+"the last valid version of the file applies")
 			text = []byte(last)
 			found, _ = parse(text)
 		}
 		valid[name] = string(text)
 		for _, m := range found {
-			id := m.policy.Namespace + "/" + m.policy.Name
+			id, at := m.policy.Namespace+"/"+m.policy.Name, fmt.Sprintf("%s: document %d: ", path, m.document)
 			if m.problem != nil {
-				problems[fmt.Sprintf("%s: document %d: %v; until this is corrected, the containers that policy %s selects have no connections", path, m.document, m.problem, id)] = true
+				out.Problem(invalid, at+m.problem.Error(), until+"the containers that policy "+id+" selects have no connections")
 			}
 			if direction := ignoredRules(m.policy.Spec); direction != "" {
-				problems[fmt.Sprintf("%s: document %d: the %s rules of policy %s have no effect; add %[3]s to spec.policyTypes", path, m.document, direction, id)] = true
+				out.Problem(invalid, fmt.Sprintf("%sthe %s rules of policy %s have no effect", at, direction, id),
+					fmt.Sprintf("add %s to spec.policyTypes", direction))
 			}
 			if other, ok := files[id]; ok {
-				problems[fmt.Sprintf("%s: document %d: policy %s is also in %s; what either allows is allowed", path, m.document, id, other)] = true
+				out.Problem(invalid, fmt.Sprintf("%spolicy %s is also in %s", at, id, other), "what either allows is allowed, so delete or rename one")
 			}
 			files[id] = path
-			policies = append(policies, m.policy)
+			out.policies = append(out.policies, m.policy)
 		}
 	}
 	if !maps.Equal(valid, f.lastValid) {
 		f.lastValid = valid
 		if err := f.save(); err != nil {
-			problems[fmt.Sprintf("the valid versions of network policies are not saved for a restart of the agent: %v", err)] = true
+			out.Problem("PoliciesNotSaved", "the valid versions of network policies are not saved for a restart of the agent: "+err.Error(),
+				"correct that, and restart the agent")
 		}
 	}
-	return policies
+	return out
 }
 
 func (f *folder) save() error {

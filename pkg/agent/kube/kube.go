@@ -60,13 +60,18 @@ func New(conf *rest.Config, node string, log *slog.Logger) (*Client, error) {
 	if err != nil {
 		return nil, fmt.Errorf("kubernetes: %w", err)
 	}
+	return NewWith(meta, objects, node, log), nil
+}
+
+// NewWith is New with the clients of the API server.
+func NewWith(meta metadata.Interface, objects dynamic.Interface, node string, log *slog.Logger) *Client {
 	named := fields.OneTermEqualSelector("metadata.name", node).String()
 	return &Client{Node: node, Log: log, Metadata: meta, Dynamic: objects,
 		Pods:        newMetadataInformer(meta, PodResource, fields.OneTermEqualSelector("spec.nodeName", node).String()),
 		Namespaces:  newMetadataInformer(meta, NamespaceResource, ""),
 		Definitions: newOptionalInformer(NewInformer(objects, DefinitionResource)),
 		ThisNode:    informerOf(objects, objects.Resource(NodeResource), &unstructured.Unstructured{}, named),
-		warned:      make(map[string]time.Time)}, nil
+		warned:      make(map[string]time.Time)}
 }
 
 // Run runs the informers until ctx ends. It does not wait for the API server.

@@ -15,6 +15,7 @@ import (
 	networkingv1 "k8s.io/api/networking/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
+	"k8s.io/apimachinery/pkg/fields"
 	"k8s.io/apimachinery/pkg/runtime"
 	"k8s.io/apimachinery/pkg/runtime/schema"
 	"k8s.io/apimachinery/pkg/types"
@@ -22,6 +23,7 @@ import (
 	"k8s.io/client-go/tools/cache"
 
 	"github.com/underlay-cni/underlay/ipam"
+	"github.com/underlay-cni/underlay/pkg/agent/api"
 	"github.com/underlay-cni/underlay/pkg/agent/policy"
 )
 
@@ -32,9 +34,10 @@ var (
 
 // Policies are the network policies of the cluster, and what they depend on.
 type Policies struct {
-	client                   *Client
-	pods, policies           cache.SharedIndexInformer
-	multi                    *OptionalInformer
+	client         *Client
+	pods, policies cache.SharedIndexInformer
+	multi          *OptionalInformer
+	// services and endpointSlices are nil for WatchLocalPolicies.
 	services, endpointSlices cache.SharedIndexInformer
 	// invalid are policies whose authors get events.
 	invalid chan *policy.PolicyError
@@ -47,6 +50,7 @@ type Policies struct {
 	remote         map[string][]*policyPod
 	networkNames   map[string]map[string]bool // by NetworkAttachmentDefinition
 	unreported     []ipam.AttachmentRecord
+	problems       []api.Problem
 }
 
 // maxInvalid is how many invalid policies wait for their events. The next sync reports those that found no place.
@@ -65,17 +69,33 @@ type policyPod struct {
 
 // WatchPolicies watches the policies, pods, namespaces and Services of the cluster until ctx ends. changed is called after each change.
 func (c *Client) WatchPolicies(ctx context.Context, changed func()) (*Policies, error) {
-	informer := func(r schema.GroupVersionResource) cache.SharedIndexInformer { return NewInformer(c.Dynamic, r) }
-	p := &Policies{client: c, pods: informer(PodResource), policies: informer(policyResource),
-		multi:    newOptionalInformer(informer(multiPolicyResource)),
-		services: informer(serviceResource), endpointSlices: informer(endpointSliceResource), invalid: make(chan *policy.PolicyError, maxInvalid),
-		unused: make(chan unusedPolicy, maxInvalid)}
-	err := errors.Join(p.pods.SetTransform(toPolicyPod), p.policies.SetTransform(decodePolicy), p.multi.SetTransform(decodePolicy), p.services.SetTransform(toPolicyService), p.endpointSlices.SetTransform(toPolicySlice), NotifyChanges(changed, c.Namespaces))
+	p, err := c.watchPolicies(ctx, changed, "")
 	if err != nil {
 		return nil, err
 	}
+	p.services, p.endpointSlices = NewInformer(c.Dynamic, serviceResource), NewInformer(c.Dynamic, endpointSliceResource)
+	if err := errors.Join(p.services.SetTransform(toPolicyService), p.endpointSlices.SetTransform(toPolicySlice), NotifyChanges(changed, c.Namespaces)); err != nil {
+		return nil, err
+	}
+	return p, startInformers(ctx, changed, p.services, p.endpointSlices)
+}
+
+// WatchLocalPolicies is WatchPolicies without Services and the pods of other nodes. It tells which pods of this node the policies
+// select, but not what they allow.
+func (c *Client) WatchLocalPolicies(ctx context.Context, changed func()) (*Policies, error) {
+	return c.watchPolicies(ctx, changed, fields.OneTermEqualSelector("spec.nodeName", c.Node).String())
+}
+
+// watchPolicies watches the policies, and the pods that match a field selector.
+func (c *Client) watchPolicies(ctx context.Context, changed func(), pods string) (*Policies, error) {
+	p := &Policies{client: c, pods: informerOf(c.Dynamic, c.Dynamic.Resource(PodResource), &unstructured.Unstructured{}, pods),
+		policies: NewInformer(c.Dynamic, policyResource), multi: newOptionalInformer(NewInformer(c.Dynamic, multiPolicyResource)),
+		invalid: make(chan *policy.PolicyError, maxInvalid), unused: make(chan unusedPolicy, maxInvalid)}
+	if err := errors.Join(p.pods.SetTransform(toPolicyPod), p.policies.SetTransform(decodePolicy), p.multi.SetTransform(decodePolicy)); err != nil {
+		return nil, err
+	}
 	go p.recordInvalid(ctx)
-	return p, startInformers(ctx, changed, p.pods, p.policies, p.multi, p.services, p.endpointSlices)
+	return p, startInformers(ctx, changed, p.pods, p.policies, p.multi)
 }
 
 func toPolicyPod(o any) (any, error) {
@@ -123,7 +143,8 @@ func samePolicyPod(old, updated any) bool {
 
 // Synced reports whether all objects were read.
 func (p *Policies) Synced() bool {
-	return p.pods.HasSynced() && p.client.Namespaces.HasSynced() && p.policies.HasSynced() && p.services.HasSynced() && p.endpointSlices.HasSynced() && p.client.Definitions.isKnown() && p.multi.isKnown()
+	return p.pods.HasSynced() && p.client.Namespaces.HasSynced() && p.policies.HasSynced() && p.client.Definitions.isKnown() && p.multi.isKnown() &&
+		(p.services == nil || p.services.HasSynced() && p.endpointSlices.HasSynced())
 }
 
 // Any is always true, so that new containers wait for their policies: the agent may be down when the first policy is created.
@@ -246,7 +267,7 @@ func (p *Policies) Input(network string, primary bool) (in policy.Input, err err
 		}
 		in.Pods = append(in.Pods, to)
 	}
-	if primary { // pods reach Services by their primary network
+	if primary && p.services != nil { // pods reach Services by their primary network
 		in.Services = servicesOf(p.services.GetStore().List(), p.endpointSlices.GetStore().List(), p.client.Node)
 	}
 	return in, nil
@@ -349,6 +370,12 @@ func (p *Policies) Warn(e *policy.PolicyError) {
 	default:
 	}
 }
+
+// Problems returns the policies that the last call of Pods has found not to apply where their authors expect it.
+func (p *Policies) Problems() []api.Problem { return p.problems }
+
+// Describe returns what people call a pod.
+func (p *Policies) Describe(pod types.NamespacedName) string { return "pod " + pod.String() }
 
 // recordInvalid records the events of Warn and reportUnused until ctx ends.
 func (p *Policies) recordInvalid(ctx context.Context) {

@@ -127,7 +127,7 @@ func TestInvalidPolicy(t *testing.T) {
 	})
 }
 
-// TestUnusedPolicy: a policy that does not apply to the networks that it names gets an event.
+// TestUnusedPolicy: a policy that does not apply to the networks that it names gets an event, and is a problem of the node.
 func TestUnusedPolicy(t *testing.T) {
 	t.Parallel()
 	for _, tt := range []struct {
@@ -177,6 +177,9 @@ func TestUnusedPolicy(t *testing.T) {
 			}
 			if got := events.Items; tt.want == "" && len(got) > 0 || tt.want != "" && (len(got) != 1 || !strings.Contains(fmt.Sprint(got[0].Object["note"]), tt.want)) {
 				t.Errorf("%s for %q: the events are %v, want %q", tt.kind, tt.networks, got, tt.want)
+			}
+			if got := p.Problems(); len(got) != len(events.Items) || !strings.Contains(fmt.Sprint(got), tt.want) {
+				t.Errorf("%s for %q: the problems are %v, want %q", tt.kind, tt.networks, got, tt.want)
 			}
 		})
 	}

@@ -8,6 +8,7 @@ import (
 
 	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/client"
+	"github.com/underlay-cni/underlay/pkg/agent/api"
 	"github.com/underlay-cni/underlay/pkg/agent/policy"
 )
 
@@ -17,8 +18,8 @@ type unusedPolicy struct {
 	note   string
 }
 
-// reportUnused has events recorded about such policies. So that not every node reports each of them, it looks only at the
-// namespaces that have pods on this node.
+// reportUnused notes such policies as problems, and has events recorded. So that not every node reports each of them, it looks
+// only at the namespaces that have pods on this node.
 func (p *Policies) reportUnused(attachments []ipam.AttachmentRecord) {
 	namespaces, attached := make(map[string]bool), make(map[string]bool)
 	for _, pod := range p.local {
@@ -29,20 +30,22 @@ func (p *Policies) reportUnused(attachments []ipam.AttachmentRecord) {
 			attached[a.Attachment.Network] = true
 		}
 	}
-	report := func(n *decodedPolicy, format string, args ...any) {
+	p.problems = nil
+	report := func(n *decodedPolicy, what, fix string) {
 		if !namespaces[n.Namespace] {
 			return
 		}
+		p.problems = append(p.problems, api.Problem{Name: "PolicyNotApplied", Message: fmt.Sprintf("%s %s/%s %s", n.Kind, n.Namespace, n.Name, what), Fix: fix})
 		select {
-		case p.unused <- unusedPolicy{n.NetworkPolicy, fmt.Sprintf(format, args...)}:
+		case p.unused <- unusedPolicy{n.NetworkPolicy, "It " + what + "; " + fix}:
 		default: // the next sync reports it
 		}
 	}
 	for _, o := range p.policies.GetStore().List() {
 		n := o.(*decodedPolicy)
 		if _, ok := policy.For(n.Annotations); ok {
-			report(n, "It applies to the primary network of pods, whatever the annotation %s says; "+
-				"for other networks, write a MultiNetworkPolicy", policy.ForAnnotation)
+			report(n, "applies to the primary network of pods, whatever the annotation "+policy.ForAnnotation+" says",
+				"for other networks, write a MultiNetworkPolicy")
 		}
 	}
 	for _, o := range p.multi.GetStore().List() {
@@ -56,10 +59,10 @@ func (p *Policies) reportUnused(attachments []ipam.AttachmentRecord) {
 		}
 		switch {
 		case len(definitions) == 0:
-			report(n, "It applies to no network; name them in the annotation %s", policy.ForAnnotation)
+			report(n, "applies to no network", "name them in the annotation "+policy.ForAnnotation)
 		case len(missing) > 0:
-			report(n, "The annotation %s names %s, but there is no such secondary network; see: kubectl get net-attach-def -A",
-				policy.ForAnnotation, strings.Join(missing, ", "))
+			report(n, "names "+strings.Join(missing, ", ")+", but there is no such secondary network",
+				"correct the annotation "+policy.ForAnnotation+"; see: kubectl get net-attach-def -A")
 		}
 	}
 }

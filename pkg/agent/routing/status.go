@@ -12,7 +12,6 @@ import (
 	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/pkg/agent/api"
 	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
-	"github.com/underlay-cni/underlay/pkg/link"
 	"github.com/underlay-cni/underlay/pkg/reconciler"
 	"github.com/underlay-cni/underlay/pkg/routetable"
 	"github.com/underlay-cni/underlay/pkg/rtnl"
@@ -108,14 +107,10 @@ func (t *Task) Status() api.Routing {
 	t.mu.Lock()
 	addresses := t.addresses
 	t.mu.Unlock()
-	out := api.Routing{
-		Addresses: append([]netip.Addr{}, addresses...), Networks: []api.RoutingNetwork{}, BlockingChains: []api.BlockingChain{}, Invalid: []api.InvalidObject{},
-		StrictInterfaces: []api.StrictInterface{},
-	}
+	out := api.Routing{Addresses: append([]netip.Addr{}, addresses...), Networks: []api.RoutingNetwork{}}
 	if now.topology == nil {
 		return out
 	}
-	out.StrictInterfaces = append(out.StrictInterfaces, t.strictInterfaces(now)...)
 	for _, n := range now.topology.Networks {
 		own := []netip.Prefix{}
 		for _, b := range n.Blocks {
@@ -132,9 +127,6 @@ func (t *Task) Status() api.Routing {
 			Ready: reason == "" && now.plan != nil, Reason: reason,
 		})
 	}
-	for _, o := range now.topology.Invalid {
-		out.Invalid = append(out.Invalid, api.InvalidObject{Kind: o.Kind, Name: o.Name, Reason: o.Err.Error()})
-	}
 	return out
 }
 
@@ -142,7 +134,7 @@ func (t *Task) Status() api.Routing {
 // these are the interfaces that lead to peers: packets of their containers to an address of this host arrive there, and the responses leave
 // through the VXLAN device. With several uplinks, the site's routers choose one. Without VXLAN, hosts that share two subnets may send to
 // each other by different ones.
-func (t *Task) strictInterfaces(now status) (out []api.StrictInterface) {
+func (t *Task) strictInterfaces(now status) (out []string) {
 	var names []string
 	preferred := t.preferred(now)
 	for _, n := range now.topology.Networks {
@@ -162,7 +154,7 @@ func (t *Task) strictInterfaces(now status) (out []api.StrictInterface) {
 	slices.Sort(names)
 	for _, name := range slices.Compact(names) {
 		if strict, err := t.host.IsStrictRPFilter(name); err == nil && strict { // an error means that it was just deleted
-			out = append(out, api.StrictInterface{Interface: name, Command: link.LooseRPFilterCommand(name)})
+			out = append(out, name)
 		}
 	}
 	return out

@@ -12,6 +12,7 @@ import (
 	"github.com/underlay-cni/underlay/pkg/agent/api"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
+	"github.com/underlay-cni/underlay/pkg/link"
 	"github.com/underlay-cni/underlay/pkg/rtnl"
 	"github.com/underlay-cni/underlay/pkg/vxlan"
 )
@@ -247,20 +248,19 @@ func (t *Task) unroutedReason(n state.Network) string {
 
 // addProblems adds what an operator has to correct.
 func (t *Task) addProblems(out *state.Status, now status) {
-	for _, s := range t.strictInterfaces(now) {
-		out.Problem("StrictRPFilter", s.Interface+" drops packets of containers if the responses leave by another interface", "run: "+s.Command)
+	for _, name := range t.strictInterfaces(now) {
+		out.Problem("StrictRPFilter", name+" drops packets of containers if the responses leave by another interface",
+			"run: "+link.LooseRPFilterCommand(name))
 	}
 	for _, n := range now.topology.Networks {
 		if n.Reason != "" {
 			out.Problem("NetworkNotRouted", fmt.Sprintf("network %q: %s", n.Name, n.Reason), "correct the network or its pool")
 		}
 	}
-	if invalid := now.topology.Invalid; len(invalid) > 0 {
-		harm := "they are not used"
-		if now.topology.Partial {
-			harm = "routes may depend on them, so none is deleted"
-		}
-		out.Problem("InvalidObjects", fmt.Sprintf("%d objects of the datastore are invalid; %s; the first one: %v", len(invalid), harm, invalid[0]),
-			"correct or delete them")
+	for _, o := range now.topology.Invalid {
+		out.Problem("InvalidObject", o.Error(), "correct or delete it")
+	}
+	if now.topology.Partial {
+		out.Problem("RoutesNotDeleted", "routes may depend on an invalid object, so none is deleted", "correct or delete the object")
 	}
 }

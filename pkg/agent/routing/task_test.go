@@ -174,10 +174,7 @@ func TestUplinksOfRouters(t *testing.T) {
 		task := &Task{Config: Config{Log: slog.New(slog.DiscardHandler)}, host: host, interfaces: interfaces{all: tt.configured}}
 		now := status{topology: snapshot([]state.Network{network(tt.spec)}), plan: &Plan{Peers: []Peer{{Address: netip.MustParseAddr("198.51.100.2"), Interface: tt.peer}}}, host: rtnl.HostState{Links: []rtnl.Link{eth1, eth2}, Default: []string{"eth1"}, Uplinks: tt.uplinks}}
 		task.enableForwarding(now)
-		strict := []string{}
-		for _, s := range task.strictInterfaces(now) {
-			strict = append(strict, s.Interface)
-		}
+		strict := task.strictInterfaces(now)
 		forwarding := strings.Fields(testutil.Exec(t, ns, "sh", "-c", "cd /proc/sys/net/ipv4/conf; grep -l 1 eth*/forwarding | cut -d/ -f1"))
 		if got := fmt.Sprint(forwarding); got != tt.forwarding || fmt.Sprint(strict) != tt.strict {
 			t.Errorf("%+v with %v: forwarding %s, rp_filter %s; want %s, %s", tt.spec, tt.uplinks, got, strict, tt.forwarding, tt.strict)
@@ -381,7 +378,9 @@ route add 10.5.9.0/26 via 192.0.2.9 proto 141`)
 	// While an object is invalid, routes that are not in the plan may belong to it.
 	invalid, err := c.Fake.Create(t.Context(), datastore.Object{Kind: datastore.NodeKind, Meta: datastore.Meta{Name: "n3"}, Spec: []byte(`{"addresses":["x"]}`)})
 	must(t, err)
-	await("an invalid object", "1", func() string { return fmt.Sprint(len(task.Status().Invalid)) })
+	await("an invalid object", "1", func() string {
+		return fmt.Sprint(len(slices.DeleteFunc(slices.Clone(store.Snapshot().Problems), func(p api.Problem) bool { return p.Name != "InvalidObject" })))
+	})
 	must(t, c.DeleteBlock(t.Context(), second))
 	await("peers without the block", "1", func() string { return fmt.Sprint(len(task.Peers(""))) })
 	if got := routes(); got != all {

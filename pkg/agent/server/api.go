@@ -12,6 +12,7 @@ import (
 	"os/user"
 	"path/filepath"
 	"strconv"
+	"strings"
 	"sync"
 	"time"
 
@@ -150,11 +151,11 @@ func (s *API) handler() http.Handler {
 	mux.HandleFunc("GET /healthz", func(w http.ResponseWriter, _ *http.Request) { fmt.Fprintln(w, "ok") })
 	mux.Handle("GET /metrics", promhttp.HandlerFor(s.Registry, promhttp.HandlerOpts{}))
 	mux.HandleFunc("GET /readyz", func(w http.ResponseWriter, r *http.Request) {
-		status, code := s.status(r.Context()), http.StatusOK
-		if !status.Ready || status.Ledger != "" {
-			code = http.StatusServiceUnavailable
+		if err := s.Ready(r.Context()); err != nil {
+			write(w, http.StatusServiceUnavailable, api.Error{Error: err.Error()})
+			return
 		}
-		write(w, code, status)
+		fmt.Fprintln(w, "ok")
 	})
 	mux.HandleFunc("GET /v1/status", func(w http.ResponseWriter, r *http.Request) { write(w, http.StatusOK, s.status(r.Context())) })
 	mux.HandleFunc("GET /v1/segments", func(w http.ResponseWriter, _ *http.Request) {
@@ -204,6 +205,38 @@ func (s *API) bgp(ctx context.Context) *api.BGP {
 	return s.BGP.Status(ctx)
 }
 
+// Ready returns why this agent cannot serve plugins; nil if it can. It depends on the agent, its node and their connection
+// to the datastore, and not on the problems of tasks: an object of one tenant must not stop the upgrade of all agents.
+func (s *API) Ready(ctx context.Context) error {
+	if pending := s.Pending(); len(pending) > 0 {
+		return fmt.Errorf("still starting: %s", strings.Join(pending, ", "))
+	}
+	if _, err := s.Ledger.ID(ctx); err != nil {
+		return err
+	}
+	now := s.State.Snapshot()
+	if reason := notConnected(now); reason != "" {
+		return fmt.Errorf("the datastore cannot be reached: %s", reason)
+	}
+	if now.CNIConf != nil && now.CNIConf.Missing != "" {
+		return errors.New(now.CNIConf.Missing)
+	}
+	return nil
+}
+
+// notConnected returns why the datastore cannot be reached; "" if it can, or if the agent has none.
+func notConnected(now *state.Snapshot) string {
+	switch {
+	case now.Membership == nil && now.Cluster.Configured:
+		return "the agent has just started"
+	case now.Membership != nil && now.Membership.Reason != "":
+		return now.Membership.Reason
+	case now.Cluster.Err != nil:
+		return now.Cluster.Err.Error()
+	}
+	return ""
+}
+
 func (s *API) status(ctx context.Context) api.Status {
 	now := s.State.Snapshot()
 	out := api.Status{Node: s.Node, Hostname: s.Hostname, Version: s.Version, Pending: s.Pending(), Problems: now.Problems}
@@ -211,23 +244,13 @@ func (s *API) status(ctx context.Context) api.Status {
 	if _, err := s.Ledger.ID(ctx); err != nil {
 		out.Ledger = err.Error()
 	}
-	switch {
-	case now.Membership == nil && now.Cluster.Configured:
-		out.Datastore = "the agent has just started"
-	case now.Membership != nil && now.Membership.Reason != "":
-		out.Datastore = now.Membership.Reason
-	case now.Cluster.Err != nil:
-		out.Datastore = now.Cluster.Err.Error()
-	}
-	if now.CNIConf != nil {
-		out.CNIConf = now.CNIConf.Missing
-	}
+	out.Datastore = notConnected(now)
 	if b := s.bgp(ctx); b != nil {
 		out.Drained = b.Drained
 	}
 	if s.Routing != nil {
 		r, rules := s.Routing.Status(), cmp.Or(now.Firewall, &state.Firewall{})
-		r.RulesError, r.BlockingChains = rules.Reason, append([]api.BlockingChain{}, rules.BlockingChains...)
+		r.BlockingChains = append([]api.BlockingChain{}, rules.BlockingChains...)
 		for i, n := range r.Networks {
 			r.Networks[i].Masquerade = rules.Masquerade[n.Name]
 		}

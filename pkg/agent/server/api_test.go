@@ -5,6 +5,7 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
+	"fmt"
 	"io"
 	"io/fs"
 	"log/slog"
@@ -47,6 +48,7 @@ func must(t testing.TB, err error) {
 type tasks struct {
 	pending   []string
 	datastore atomic.Pointer[string]
+	cniConf   string
 }
 
 var isolations = []api.Isolation{{Network: "lan", Container: "c", IfName: "eth0", Ingress: []string{"default/db"}}}
@@ -57,7 +59,7 @@ func (s *tasks) Sync(context.Context, *state.Snapshot) (out state.Status, err er
 	out.Results = state.Results{
 		Segments: &state.Segments{All: []api.Segment{{VNI: 7}}}, Policies: &state.Policies{Isolations: isolations},
 		Firewall:   &state.Firewall{Reason: "refused", Masquerade: map[string]bool{"pods": true}},
-		Membership: &state.Membership{},
+		Membership: &state.Membership{}, CNIConf: &state.CNIConf{Missing: s.cniConf},
 	}
 	if reason := s.datastore.Load(); reason != nil {
 		out.Membership.Reason = *reason
@@ -121,7 +123,7 @@ func TestAPI(t *testing.T) {
 	s := &tasks{}
 	server, c := start(t, s, nil)
 	ctx := t.Context()
-	routing := api.Routing{RulesError: "refused", Networks: []api.RoutingNetwork{{Name: "pods", Masquerade: true}}}
+	routing := api.Routing{Networks: []api.RoutingNetwork{{Name: "pods", Masquerade: true}}}
 	want := api.Status{Node: "n1", Hostname: "h1", Version: "v1", Ready: true, Routing: &routing,
 		Problems: []api.Problem{{Task: "all", Name: "Broken", Message: "it is broken", Fix: "mend it"}}}
 	got, err := c.Status(ctx)
@@ -171,7 +173,7 @@ func TestAPI(t *testing.T) {
 	defer web.CloseIdleConnections()
 	for path, want := range map[string]string{
 		"/healthz":             "200 ok",
-		"/readyz":              `503 {`,
+		"/readyz":              `503 {"error":"still starting: routing"}`,
 		"/v1/events?after=x":   `400 {"error":"after: \"x\" is not a sequence number"}`,
 		"/v1/events?follow=no": `400 {"error":"follow: \"no\" is neither true nor false"}`,
 		"/v1/nosuch":           "404 ",
@@ -193,6 +195,23 @@ func TestAPI(t *testing.T) {
 	}
 }
 
+// TestReady: the agent is ready whatever problems its tasks have, unless it lacks the datastore or a CNI configuration.
+func TestReady(t *testing.T) {
+	t.Parallel()
+	away := &tasks{}
+	away.datastore.Store(new("no route to host"))
+	for want, s := range map[string]*tasks{
+		"<nil>": {},
+		"the datastore cannot be reached: no route to host": away,
+		"net.d has no configuration":                        {cniConf: "net.d has no configuration"},
+	} {
+		_, c := start(t, s, nil)
+		if got := fmt.Sprint(c.Ready(t.Context())); got != want {
+			t.Errorf("got %s, want %s", got, want)
+		}
+	}
+}
+
 func TestNoAgent(t *testing.T) {
 	t.Parallel()
 	c := api.NewClient(t.TempDir())
@@ -210,6 +229,9 @@ func TestUnusableLedger(t *testing.T) {
 	must(t, os.Mkdir(server.RunDir+".lock", 0o700))
 	if s, err := c.Status(t.Context()); err != nil || !strings.Contains(s.Ledger, "run.lock") {
 		t.Errorf("%+v, %v", s, err)
+	}
+	if err := c.Ready(t.Context()); err == nil || !strings.Contains(err.Error(), "run.lock") {
+		t.Errorf("readiness: %v", err)
 	}
 	if gauge(t, server, "underlay_ledger_usable") != 0 {
 		t.Error("the metric says that the ledger can be read")

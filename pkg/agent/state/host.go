@@ -159,6 +159,16 @@ func readLinks(h *rtnl.Handle, c hostChanges, last Host) (map[int]*rtnl.Link, er
 	return out, nil
 }
 
+// hasAddresses reports whether other hosts can reach a link.
+func (h Host) hasAddresses(index int) bool {
+	l := h.byIndex[index]
+	if l == nil {
+		return false
+	}
+	_, ok := h.Link(l.Name)
+	return ok
+}
+
 // followHost keeps Host up to date until ctx ends.
 func (s *Store) followHost(ctx context.Context) error {
 	h, err := rtnl.OpenAt(s.conf.Netns.Fd())
@@ -172,6 +182,12 @@ func (s *Store) followHost(ctx context.Context) error {
 	group.Go(func() error {
 		// Routes of the kernel come with an address, as fe80::/64 does with each container.
 		return h.WatchHost(ctx, []uint8{routetable.Protocol, unix.RTPROT_KERNEL}, func(e rtnl.HostEvent) {
+			if e.RPFilter {
+				if e.Link > 0 && !s.Snapshot().Host.hasAddresses(e.Link) {
+					return // hostgw sets it for each container
+				}
+				e.Link = 0
+			}
 			mu.Lock()
 			defer mu.Unlock()
 			if e.Link != 0 {

@@ -124,6 +124,9 @@ func take[T any](to **T, from *T, part Part) Part {
 type Membership struct {
 	// Reason why this node is not connected to the datastore; "" while it is.
 	Reason string
+	// Conflicts are the records of other nodes' blocks whose addresses containers of this node have used at the last
+	// sync of their pool, by name.
+	Conflicts []datastore.BlockSpec
 }
 
 // Node is the result of package node: the Node of this agent in Kubernetes.

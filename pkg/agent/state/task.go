@@ -79,6 +79,11 @@ func (s *Status) Problem(name, message, fix string) {
 	s.Problems = append(s.Problems, api.Problem{Name: name, Message: message, Fix: fix})
 }
 
+// Notice adds a problem that may be intended, and so does not make `underlayctl status` fail.
+func (s *Status) Notice(name, message, fix string) {
+	s.Problems = append(s.Problems, api.Problem{Name: name, Message: message, Fix: fix, Notice: true})
+}
+
 // Add adds tasks. Call it before Run.
 func (s *Store) Add(tasks ...Task) {
 	s.publish(func(next *Snapshot) Part {

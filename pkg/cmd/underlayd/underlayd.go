@@ -17,13 +17,18 @@ import (
 	"os"
 	"os/signal"
 	"runtime/debug"
+	"time"
 
 	"github.com/spf13/cobra"
 	"golang.org/x/sys/unix"
 
 	"github.com/underlay-cni/underlay/pkg/agent"
+	"github.com/underlay-cni/underlay/pkg/agent/api"
 	"github.com/underlay-cni/underlay/pkg/agent/config"
 )
+
+// readyTimeout is how long `underlayd ready` waits for the agent.
+const readyTimeout = 10 * time.Second
 
 func main() {
 	// The agent keeps most of its heap. GOGC=50 halves the garbage, at little CPU time.
@@ -95,7 +100,7 @@ func (a *app) rootCommand() *cobra.Command {
 	root.PersistentFlags().TextVar(&a.level, "log-level", slog.LevelInfo, "lowest `level` that is logged: debug, info, warn or error")
 	root.Flags().StringVar(&install, "install", "",
 		"first copy the plugins of the container image to a `folder`; the agent ends when they are deleted, so that it is started again")
-	root.AddCommand(a.checkCommand(), a.cleanCommand(), &cobra.Command{
+	root.AddCommand(a.checkCommand(), a.cleanCommand(), a.readyCommand(), &cobra.Command{
 		Use:   "remove",
 		Short: "Remove the routes, VXLAN devices and nftables table of the agent from the host, and withdraw its BGP routes",
 		Args:  cobra.NoArgs,
@@ -124,6 +129,24 @@ func (a *app) checkCommand() *cobra.Command {
 			}
 			return nil
 		},
+	}
+}
+
+func (a *app) readyCommand() *cobra.Command {
+	return &cobra.Command{
+		Use:   "ready",
+		Short: "Say by the exit status whether the running agent can serve plugins",
+		Long: `Say by the exit status whether the running agent can serve plugins. It cannot while it
+starts, without its ledger or its datastore, or if the node has no CNI configuration.
+Pools, networks, policies and containers do not count: see "underlayctl status" for those.`,
+		Args: cobra.NoArgs,
+		RunE: a.with(func(ctx context.Context, c config.Config) error {
+			ctx, cancel := context.WithTimeout(ctx, readyTimeout)
+			defer cancel()
+			client := api.NewClient(c.RunDir)
+			defer client.Close()
+			return client.Ready(ctx)
+		}),
 	}
 }
 

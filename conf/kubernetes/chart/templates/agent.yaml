@@ -44,7 +44,7 @@ spec:
           ports: [{name: metrics, containerPort: {{ regexFind "[0-9]+$" . }}}]
           {{- end }}
           readinessProbe:
-            exec: {command: [/underlayctl, status]}
+            exec: {command: [/underlayd, ready]}
             periodSeconds: 10
             timeoutSeconds: 5
           resources: {{- toYaml .Values.resources | nindent 12 }}

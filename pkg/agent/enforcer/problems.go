@@ -1,0 +1,131 @@
+package enforcer
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"k8s.io/apimachinery/pkg/types"
+
+	"github.com/underlay-cni/underlay/ipam/datastore"
+	"github.com/underlay-cni/underlay/pkg/agent/api"
+	"github.com/underlay-cni/underlay/pkg/agent/policy"
+	"github.com/underlay-cni/underlay/pkg/agent/state"
+)
+
+// maxNames is how many pods a problem names.
+const maxNames = 5
+
+// findings are the policies that do not have the effect that their authors expect.
+type findings struct {
+	invalid []*policy.PolicyError
+	// unguarded are the pods that a policy selects on a network where they have no guard.
+	unguarded map[policyOn][]types.NamespacedName
+}
+
+// policyOn is a policy, "namespace/name", on a network.
+type policyOn struct{ policy, network string }
+
+// addUnguarded adds the pods of a network that policies would isolate if they had guard.
+func (f *findings) addUnguarded(n *network, isolating map[types.NamespacedName]policy.Names) {
+	if f.unguarded == nil {
+		f.unguarded = make(map[policyOn][]types.NamespacedName)
+	}
+	for pod, by := range isolating {
+		if !slices.ContainsFunc(n.pods[pod], func(e endpoint) bool { return e.index == 0 && !e.isNew }) {
+			continue
+		}
+		for _, name := range slices.Concat(by.Ingress, by.Egress) {
+			key := policyOn{name, n.name}
+			f.unguarded[key] = append(f.unguarded[key], pod)
+		}
+	}
+}
+
+// problems returns the findings and the problems of their source, sorted. networks are those of the datastore.
+func (f findings) problems(source Source, networks []datastore.Network) []api.Problem {
+	out := state.Status{Problems: slices.Clone(source.Problems())}
+	for _, e := range f.invalid {
+		out.Problem("InvalidPolicy", e.Error(), "until this is corrected, the containers that it selects have no connections")
+	}
+	for key, pods := range f.unguarded {
+		var names []string
+		for _, pod := range pods {
+			names = append(names, source.Describe(pod))
+		}
+		slices.Sort(names)
+		if names = slices.Compact(names); len(names) > maxNames {
+			names = append(names[:maxNames], "and others")
+		}
+		fix := `set "guard": true in the configuration of the network if it is missing there, and restart them`
+		if i := slices.IndexFunc(networks, func(n datastore.Network) bool { return n.Name == key.network }); i >= 0 {
+			if fix = "restart them: they started before the Network had guard"; networks[i].Spec.Guard == nil {
+				fix = "set spec.guard in the Network, and restart them"
+			}
+		}
+		out.Problem("PolicyNotEnforced", fmt.Sprintf("policy %s has no effect on containers without guard on network %s: %s",
+			key.policy, key.network, strings.Join(names, ", ")), fix)
+	}
+	slices.SortFunc(out.Problems, func(a, b api.Problem) int { return cmp.Compare(a.String(), b.String()) })
+	return slices.Compact(out.Problems) // a policy may be invalid on several networks
+}
+
+// policyProblems returns the problems of policies, and adds an event for each that has not existed lately.
+func (t *Task) policyProblems() []api.Problem {
+	for _, p := range t.ofPolicies {
+		if t.seen[p].IsZero() {
+			t.Events.Add(api.Event{Kind: api.InvalidPolicy, Message: p.String()})
+		}
+		t.seen[p] = time.Now()
+	}
+	maps.DeleteFunc(t.seen, func(_ api.Problem, at time.Time) bool { return time.Since(at) >= eventInterval })
+	return t.ofPolicies
+}
+
+// checkLocal finds the policies without effect on a node that has no guarded container. It writes nothing.
+func (t *Task) checkLocal(ctx context.Context, now *state.Snapshot) error {
+	attachments := now.Ledger.Attachments
+	if len(attachments) == 0 {
+		t.ofPolicies = nil
+		return nil
+	}
+	if t.local == nil {
+		watching, stop := context.WithCancel(ctx)
+		source, err := t.watch(watching, t.WatchLocal)
+		if err != nil {
+			stop()
+			return err
+		}
+		t.local, t.stopLocal = source, stop
+	}
+	if !t.local.Synced() {
+		return nil
+	}
+	pods, err := t.local.Pods(ctx, attachments)
+	if err != nil {
+		return err
+	}
+	var found findings
+	for _, n := range group(attachments, make([]int, len(attachments)), pods) {
+		in, err := t.local.Input(n.name, n.primary)
+		if err != nil {
+			return err
+		}
+		out, _ := new(policy.Compiler).Compile(in) // without guard, an invalid policy has no more effect than a valid one
+		found.addUnguarded(n, out.Isolating)
+	}
+	t.ofPolicies = found.problems(t.local, now.Cluster.Networks)
+	return nil
+}
+
+// endLocal ends the watch of checkLocal.
+func (t *Task) endLocal() {
+	if t.local != nil {
+		t.stopLocal()
+		t.local = nil
+	}
+}
