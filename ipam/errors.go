@@ -1,6 +1,7 @@
 package ipam
 
 import (
+	"errors"
 	"fmt"
 	"math"
 	"net/netip"
@@ -145,6 +146,37 @@ func (e *AskAgentError) Unwrap() error { return e.Err }
 
 // CNICode asks the runtime to try again later.
 func (e *AskAgentError) CNICode() uint { return CodeTryAgainLater }
+
+// VLANError is returned if the ranges of this node are in a VLAN, and the attachment is not. A plugin that can attach the
+// container to that VLAN repeats the request.
+type VLANError struct {
+	Pool string
+	VLAN int
+}
+
+func (e *VLANError) Error() string {
+	return fmt.Sprintf("ipam.pool: the ranges of pool %q on this node are in VLAN %d; use the plugin macvlan or ipvlan of underlay without the key vlan, or remove vlan from the ranges", e.Pool, e.VLAN)
+}
+
+// CNICode is CodeInvalidConfig.
+func (e *VLANError) CNICode() uint { return CodeInvalidConfig }
+
+// ErrNotCounted is returned if the pool has a NamespaceQuota, and the request has no UsedElsewhere. The client then asks the agent.
+var ErrNotCounted = errors.New("the addresses of the namespace on other nodes were not counted")
+
+// QuotaError is returned if an allocation would exceed the NamespaceQuota of its pool.
+type QuotaError struct {
+	Pool, Namespace string
+	Used, Quota     int
+}
+
+func (e *QuotaError) Error() string {
+	return fmt.Sprintf("namespace %q has %d addresses of pool %q, and may have %d; delete pods of the namespace, or raise spec.quota.perNamespace of the pool",
+		e.Namespace, e.Used, e.Pool, e.Quota)
+}
+
+// CNICode asks the runtime to try again later.
+func (e *QuotaError) CNICode() uint { return CodeTryAgainLater }
 
 // LedgerError is returned if the ledger cannot be used. Hint is what the operator can do.
 type LedgerError struct {

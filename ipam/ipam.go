@@ -173,6 +173,10 @@ type AttachmentRecord struct {
 	// ConflictDetectionOff: the configuration has "conflictDetection": "off".
 	ConflictDetectionOff bool    `json:"conflictDetectionOff,omitempty"`
 	Derived              Derived `json:"derived,omitzero"`
+	// NetworkRevision is the key networkRevision of the configuration, and PoolVLAN was Pool.VLAN. A ledger that was rebuilt
+	// knows neither.
+	NetworkRevision string `json:"networkRevision,omitempty"`
+	PoolVLAN        int    `json:"poolVLAN,omitempty"`
 	// NetnsMissingSince is when the namespace was first found missing.
 	NetnsMissingSince time.Time `json:"netnsMissingSince,omitzero"`
 }

@@ -2,6 +2,7 @@ package ipam
 
 import (
 	"encoding/json"
+	"fmt"
 	"time"
 )
 
@@ -19,6 +20,13 @@ type NetworkState struct {
 	AnnouncedPool string `json:"announcedPool,omitempty"`
 	// Reason why Ready or MasqueradeReady is false.
 	Reason string `json:"reason,omitempty"`
+	// Excluded: the nodeSelector of the network does not select this node.
+	Excluded bool `json:"excluded,omitempty"`
+}
+
+// ExcludedReason says that the nodeSelector of a network does not select this node, and what to do.
+func ExcludedReason(network string) string {
+	return fmt.Sprintf("spec.nodeSelector of network %q does not select this node; use another node, or change the selector or the labels of the node", network)
 }
 
 // PodRecord is what the ledger keeps of a pod's container that has secondary networks, once all of them are attached.

@@ -21,8 +21,19 @@ type Pool struct {
 	UID string `json:"uid,omitempty"`
 	// Tenant of a cluster pool; "" for local pools. Pools of one tenant do not overlap. Flat pools of
 	// different tenants may have the same addresses: their networks are separate at layer 2.
-	Tenant    string     `json:"tenant,omitempty"`
+	Tenant string `json:"tenant,omitempty"`
+	// RangeSets from which this node allocates.
 	RangeSets []RangeSet `json:"rangeSets,omitempty"`
+	// OtherRanges of a cluster pool are for other nodes. Containers that have their addresses keep them.
+	OtherRanges []Range `json:"otherRanges,omitempty"`
+	// NoRange says why this node has no RangeSets of a cluster pool, and what to do; "" if it has.
+	NoRange string `json:"noRange,omitempty"`
+	// OnLink are the subnets of a cluster pool that this node was last seen to be on.
+	OnLink []netip.Prefix `json:"onLink,omitempty"`
+	// VLAN of the ranges in RangeSets; 0 if they name none.
+	VLAN int `json:"vlan,omitempty"`
+	// NamespaceQuota is how many addresses the pods of a namespace may have on all nodes; 0 is no limit.
+	NamespaceQuota int `json:"namespaceQuota,omitempty"`
 	// Routes of a cluster pool. The routes of a local pool are in the network configuration.
 	Routes []Route `json:"routes,omitempty"`
 	// Cooldown is how long a released address is kept for its last owner. During that time, others get it only if the pool has no
@@ -98,12 +109,30 @@ func (p Pool) Find(a netip.Addr) (Range, bool) {
 	return Range{}, false
 }
 
+// NoRangeError returns NoRange as a *FieldError; nil if this node has ranges.
+func (p Pool) NoRangeError() error {
+	if p.NoRange == "" {
+		return nil
+	}
+	return &FieldError{Path: "ipam.pool", Msg: p.NoRange, Code: CodeTryAgainLater}
+}
+
+// IsOfOtherNodes reports whether an address is in one of OtherRanges.
+func (p Pool) IsOfOtherNodes(a netip.Addr) bool {
+	return slices.ContainsFunc(p.OtherRanges, func(r Range) bool { return r.Contains(a) })
+}
+
 // FindRequested returns the range set and the range for an explicitly requested address. The address may
-// be outside of rangeStart and rangeEnd, but must be in a subnet, and not be a gateway or excluded.
+// be outside of rangeStart and rangeEnd, but must be in a subnet, and not be a gateway, excluded, or of other nodes.
 func (p Pool) FindRequested(a netip.Addr) (set int, from Range, ok bool) {
 	for i, s := range p.RangeSets {
 		if r, ok := s.Find(a); ok {
 			return i, r, true
+		}
+	}
+	for _, r := range p.OtherRanges {
+		if r.Contains(a) || r.Subnet.Contains(a) && !r.requestable(a) {
+			return 0, Range{}, false
 		}
 	}
 	for i, s := range p.RangeSets {
@@ -130,6 +159,12 @@ func (p Pool) UnusableReason(a netip.Addr) string {
 			}
 		}
 	}
+	for _, r := range p.OtherRanges {
+		if r.Subnet.Contains(a) {
+			return cmp.Or(r.unusableReason(a), fmt.Sprintf("in a range of pool %q that is for other nodes; "+
+				"request an address of this node's ranges, or start the container on a node of %s", p.Name, r.Subnet))
+		}
+	}
 	return fmt.Sprintf("in no subnet of pool %q", p.Name)
 }
 
@@ -141,6 +176,14 @@ func (p Pool) IsSticky(owner string) bool {
 
 // IsPod reports whether an owner is a pod, "namespace/name", rather than the ID of a container.
 func IsPod(owner string) bool { return strings.Contains(owner, "/") }
+
+// NamespaceOf returns the namespace of an owner that is a pod; else "".
+func NamespaceOf(owner string) string {
+	if namespace, _, isPod := strings.Cut(owner, "/"); isPod {
+		return namespace
+	}
+	return ""
+}
 
 // CooldownFor returns how long an address stays in cooldown after its owner has released it.
 func (p Pool) CooldownFor(owner string) time.Duration {

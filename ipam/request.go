@@ -34,6 +34,13 @@ type AllocateRequest struct {
 	ConflictDetectionOff bool
 	// Derived is recorded. With PoolRoutes, the ledger sets its Routes.
 	Derived Derived
+	// NetworkRevision is recorded; see AttachmentRecord.
+	NetworkRevision string
+	// VLAN that the attachment is in; 0 for none. It has to be that of the pool, if the pool has one.
+	VLAN int
+	// UsedElsewhere is how many addresses of the pool the namespace of Owner has on other nodes; nil until the client has
+	// asked the agent.
+	UsedElsewhere *int
 	// AgentAsked: the client has already asked the agent for this request, whether or not the agent answered.
 	AgentAsked bool
 	// NewAddress: if an earlier container of Owner still has the owner's address, allocate another one.

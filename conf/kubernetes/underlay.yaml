@@ -59,6 +59,10 @@ rules:
   - apiGroups: [""]
     resources: [nodes, nodes/status]
     verbs: [get, list, watch, update]
+  # It advertises an extended resource for each network that works on its node.
+  - apiGroups: [""]
+    resources: [nodes/status]
+    verbs: [patch]
   # Network policies of guarded containers.
   - apiGroups: [networking.k8s.io]
     resources: [networkpolicies]
@@ -383,7 +387,7 @@ spec:
     - name: sameMetadata
       expression: object != null && oldObject != null && ['labels', 'finalizers', 'ownerReferences'].all(k, object.metadata[?k] == oldObject.metadata[?k])
   validations:
-    - expression: "variables.node != '' && ((oldObject == null || oldObject.spec.?node.orValue('') in ['', variables.node]) && (object == null || object.spec.?node.orValue('') in ['', variables.node]) || variables.sameMetadata && ['pool', 'poolUID', 'cidr', 'node', 'ledger', 'owner', 'inUse', 'mac', 'reservedAt'].all(k, object.spec[?k] == oldObject.spec[?k]))"
+    - expression: "variables.node != '' && ((oldObject == null || oldObject.spec.?node.orValue('') in ['', variables.node]) && (object == null || object.spec.?node.orValue('') in ['', variables.node]) || variables.sameMetadata && ['pool', 'poolUID', 'cidr', 'node', 'ledger', 'owner', 'namespace', 'inUse', 'mac', 'reservedAt'].all(k, object.spec[?k] == oldObject.spec[?k]))"
       reason: Forbidden
       message: an agent may change only the blocks of its own node
 ---

@@ -93,16 +93,18 @@ var existing = []object{
 	network(vxlan+"vxlan: {vni: 7}", "").named("pods"),
 }
 
-// valid are the controls: each is close to rows of invalid.
+// valid are the controls: each is close to rows of invalid. Two are not ready, because the host of the test lacks their parents.
 var valid = numbered(1, []object{
 	pool(v4+v6+"sticky: Preferred, stickyFor: 1h30m, cooldown: 0s, quarantine: 1m, namespaceSelector: {matchLabels: {team: shop}}", ""),
+	pool("quota: {perNamespace: 1}, ipv4: {ranges: [{subnet: 10.#.0.0/24, vlan: 7, nodeSelector: {matchLabels: {rack: a}}}]}", ""),
 	pool(v4+v6+"mode: Routed, blockSize: {ipv4: 30, ipv6: 126}, quota: {total: 8}", ""),
 	pool(v6+`routes: [{dst: "::/0", gw: "fe80::1", mtu: 1280, advmss: 1220, priority: 10, table: 100, scope: 0}]`, ""),
 	ipv4("start: 10.#.0.10, end: 10.#.0.99, gateway: 169.254.0.1, exclude: [10.#.0.11, 10.#.0.16/28, 10.#.0.40-10.#.0.49]", ""),
 	pool(v4, "").named(strings.Repeat("a", 63)),
-	network(segment, ""),
+	network(segment, "no default route").notReady(v1alpha1.ReasonNoNodeReady),
 	network("type: Macvlan, macvlan: {parent: eth1}", ""),
-	network(segment+"tenant: red, ipam: {pool: red}, segment: {vni: 16777215, port: 4789, parent: eth1, vlan: 4094}", ""),
+	network(segment+"tenant: red, ipam: {pool: red}, segment: {vni: 16777215, port: 4789, parent: eth1, vlan: 4094}", "no sub-interface for VLAN 4094").
+		notReady(v1alpha1.ReasonNoNodeReady),
 	network(hostgw+"hostgw: {viaRouters: true, ipMasq: false, bridge: ul0}, guard: {}, conflictDetection: Disabled", ""),
 	network(macvlan+`macvlan: {parent: eth1, vlan: 100, mode: Private, services: [10.96.0.0/12, "fd00:96::/112"]}, guard: {}`, ""),
 	network(macvlan+`macvlan: {parent: eth1, mode: Source, sourceMACs: ["02:00:00:00:00:01"]}`, ""),
@@ -164,6 +166,12 @@ var invalid = numbered(1+len(valid), []object{
 	pool(v4+"cooldown: 1 day", "spec.cooldown:"),
 	pool(v4+"quarantine: 5", "spec.quarantine:"),
 	pool(v4+"quota: {total: -1}", "spec.quota.total:"),
+	pool(v4+"mode: Routed, quota: {perNamespace: 5}", "spec.quota.perNamespace:"),
+	pool(v4+"blockSize: {ipv4: 28}, quota: {perNamespace: 5}", "spec.quota.perNamespace:"),
+	pool(v4+v6+"quota: {perNamespace: 1}", "spec.quota.perNamespace:"),
+	pool("mode: Routed, ipv4: {ranges: [{subnet: 10.#.0.0/24, vlan: 7}]}", "spec.ipv4.ranges:"),
+	pool(`mode: Routed, ipv6: {ranges: [{subnet: "fd00:#::/64", vlan: 7}]}`, "spec.ipv6.ranges:"),
+	ipv4("vlan: 4095", "spec.ipv4.ranges[0].vlan:"),
 	pool(v4+"namespaceSelector: [shop]", "spec.namespaceSelector:"),
 
 	pool(lanRange+"mode: Routed", "spec.mode:").replaces("lan"),
@@ -178,6 +186,7 @@ var invalid = numbered(1+len(valid), []object{
 	pool("ipv4: {ranges: [{subnet: 10.#.0.0/24}, {subnet: 10.#.0.0/25}]}", "spec.ipv4.ranges[1]").notReady(v1alpha1.ReasonInvalid),
 	pool("mode: Routed, ipv4: {ranges: [{subnet: 10.#.0.0/28}]}", "spec.ipv4.ranges[0].subnet:").notReady(v1alpha1.ReasonInvalid),
 	pool(v4+"namespaceSelector: {matchExpressions: [{key: a, operator: Is}]}", "spec.namespaceSelector").notReady(v1alpha1.ReasonInvalid),
+	ipv4("nodeSelector: {matchLabels: {a b: c}}", "spec.ipv4.ranges[0].nodeSelector").notReady(v1alpha1.ReasonInvalid),
 	pool(v4+v6+"mode: Routed, quota: {total: 100}", "spec.quota.total:").notReady(v1alpha1.ReasonQuotaTooSmall),
 	pool(lanRange, `198.51.100.1-198.51.100.254 overlaps pool "lan"`).notReady(v1alpha1.ReasonOverlap),
 	pool(podRange+"tenant: blue", `overlaps pool "pods"`).notReady(v1alpha1.ReasonOverlap),
@@ -236,6 +245,7 @@ var invalid = numbered(1+len(valid), []object{
 
 	network(segment+`guard: {allowedMACs: ["52:54:00:12:34:56/24"]}`, "spec.guard.allowedMACs[0]:").notReady(v1alpha1.ReasonInvalid),
 	network(segment+"namespaceSelector: {matchLabels: {a b: c}}", "spec.namespaceSelector").notReady(v1alpha1.ReasonInvalid),
+	network(segment+"nodeSelector: {matchLabels: {a b: c}}", "spec.nodeSelector").notReady(v1alpha1.ReasonInvalid),
 	network("type: HostGW, ipam: {pool: none}", "spec.ipam.pool:").notReady(v1alpha1.ReasonPoolNotReady),
 	network("type: HostGW, ipam: {pool: lan}", "spec.ipam.pool:").notReady(v1alpha1.ReasonPoolNotReady),
 	network(segment+"ipam: {pool: pods}", "spec.ipam.pool:").notReady(v1alpha1.ReasonPoolNotReady),

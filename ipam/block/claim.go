@@ -66,6 +66,8 @@ func (m *Manager) Claim(ctx context.Context, req Request) error {
 	switch {
 	case !ok:
 		return &RetryError{fmt.Errorf("pool %s does not exist, or this agent has not read it yet; see: underlayctl pool list", req.Pool)}
+	case p.NoRange != "":
+		return p.NoRangeError()
 	case m.Now().Before(p.NoClaimsBefore):
 		return &RetryError{fmt.Errorf("pool %q was created again; new claims are paused for %v while nodes reclaim the addresses of their containers", p.Name, p.NoClaimsBefore.Sub(m.Now()).Round(time.Second))}
 	case m.recovering():
@@ -450,10 +452,12 @@ type ClusterExhaustedError struct {
 	LargestNodeCount uint64
 	// Quota of the pool; 0 means no limit.
 	Quota int64
+	// OtherRanges: the pool also has ranges for other nodes.
+	OtherRanges bool
 }
 
 func newClusterExhaustedError(p Pool, set ipam.RangeSet, records []datastore.Block) *ClusterExhaustedError {
-	e := &ClusterExhaustedError{Pool: p.Name, Ranges: set.String(), Usable: set.Size(), Quota: p.Quota}
+	e := &ClusterExhaustedError{Pool: p.Name, Ranges: set.String(), Usable: set.Size(), Quota: p.Quota, OtherRanges: len(p.OtherRanges) > 0}
 	held := make(map[datastore.NodeID]uint64)
 	for _, r := range records {
 		n := set.CountIn(r.CIDR)
@@ -477,6 +481,9 @@ func (e *ClusterExhaustedError) Error() string {
 	}
 	if e.Quota > 0 {
 		s += fmt.Sprintf("; the quota of the pool is %d", e.Quota)
+	}
+	if e.OtherRanges {
+		s += "; its other ranges are for other nodes, unless you give them a nodeSelector that selects this one"
 	}
 	return s
 }

@@ -303,7 +303,7 @@ func (m *Manager) save(poolUID string, ledgerBlocks []ipam.BlockOnNode, records 
 // reconcile compares a block in the ledger with its record, and performs the next step. r is the record if the caller
 // has it. mayRelease: the block may be released, because the BlockStore does not have it any more.
 func (m *Manager) reconcile(ctx context.Context, p Pool, l ipam.BlockOnNode, r datastore.Block, surplus, recovering, mayRelease bool) (err error) {
-	switch deleted := len(p.RangeSets) == 0; {
+	switch deleted := len(p.RangeSets) == 0 && p.NoRange == ""; {
 	case deleted && l.InUse > 0:
 		return nil // the blocks of a deleted pool are released when they are unused
 	case deleted:

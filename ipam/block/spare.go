@@ -166,7 +166,7 @@ func (m *Manager) findSurplus(p Pool, u ipam.Usage, ledgerBlocks []ipam.BlockOnN
 func (m *Manager) idleTime(p Pool, l ipam.BlockOnNode, r datastore.Block) time.Duration {
 	switch {
 	case len(p.RangeSets) == 0:
-		return 0 // the pool was deleted
+		return 0 // the pool was deleted, or has no range for this node
 	case p.IsSticky(l.Owner) && r.InUse:
 		return 0 // the record still says InUse, so the address was released just now; the pod may start on another node next
 	case p.IsSticky(l.Owner):

@@ -32,7 +32,8 @@ const (
 	earlierTimeout  = 35 * time.Second
 	earlierInterval = 200 * time.Millisecond
 	collectInterval = 5 * time.Second
-	// readyTimeout is how long an ADD waits until the agent has connected the node to a network, or has written policies.
+	// readyTimeout is how long an ADD waits until the agent has connected the node to a network, has written policies, or has
+	// counted the addresses of a namespace.
 	readyTimeout = 5 * time.Second
 	// retryInterval is the pause after another ADD has taken the address that the agent has claimed.
 	retryInterval = 20 * time.Millisecond
@@ -43,6 +44,8 @@ const (
 // Request to the agent. Exactly one field is set.
 type Request struct {
 	Claim *Claim `json:"claim,omitempty"`
+	// Count asks for Response.Count.
+	Count *Count `json:"count,omitempty"`
 	// ChoosePool asks for Response.Choice, and PodNetworks for Response.Networks.
 	ChoosePool  *Pod `json:"choosePool,omitempty"`
 	PodNetworks *Pod `json:"podNetworks,omitempty"`
@@ -73,6 +76,13 @@ type Claim struct {
 	Fallback bool `json:"fallback,omitempty"`
 }
 
+// Count asks how many addresses of a cluster pool the pods of a namespace use on other nodes.
+type Count struct {
+	// Pool is the name of the pool.
+	Pool      string `json:"pool"`
+	Namespace string `json:"namespace"`
+}
+
 // Choice is the cluster pool from which a Kubernetes pod gets its address in a network: that of the network, unless an annotation names
 // another one.
 type Choice struct {
@@ -85,6 +95,7 @@ type Choice struct {
 type Response struct {
 	Choice   Choice       `json:"choice,omitzero"`
 	Networks []PodNetwork `json:"networks,omitempty"`
+	Count    int          `json:"count,omitempty"`
 	Error    string       `json:"error,omitempty"`
 	// Code is the CNI error code.
 	Code uint `json:"code,omitempty"`

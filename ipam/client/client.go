@@ -56,8 +56,9 @@ func (c *Client) Allocate(ctx context.Context, req ipam.AllocateRequest) (ipam.A
 	a, err := c.allocateOrWait(ctx, req)
 	var full *ipam.ExhaustedError
 	var inUse *ipam.AddressInUseError
+	var overQuota *ipam.QuotaError
 	var refused *AgentError
-	if errors.As(err, &full) || errors.As(err, &inUse) || errors.As(err, &refused) {
+	if errors.As(err, &full) || errors.As(err, &inUse) || errors.As(err, &overQuota) || errors.As(err, &refused) {
 		report, gcErr := c.CollectLeaks(ctx, cmp.Or(req.ClusterPool, req.Pool.Name))
 		if gcErr != nil {
 			return a, errors.Join(err, gcErr)
@@ -107,6 +108,10 @@ func (c *Client) allocate(ctx context.Context, req ipam.AllocateRequest) (ipam.A
 	defer cancel()
 	for {
 		a, err := c.Ledger.Allocate(ctx, req)
+		if errors.Is(err, ipam.ErrNotCounted) {
+			req.UsedElsewhere = new(c.usedElsewhere(ctx, req))
+			continue
+		}
 		var why *ipam.AskAgentError
 		if !errors.As(err, &why) || req.AgentAsked && claiming.Err() != nil {
 			return a, err
@@ -133,6 +138,18 @@ func (c *Client) allocate(ctx context.Context, req ipam.AllocateRequest) (ipam.A
 		}
 		req.AgentAsked = true
 	}
+}
+
+// usedElsewhere asks the agent how many addresses the namespace of a pod has on other nodes. It returns 0 if the agent or the
+// datastore is away: the node then claims nothing, so the namespace exceeds its quota by no more than the node's spares.
+func (c *Client) usedElsewhere(ctx context.Context, req ipam.AllocateRequest) int {
+	ctx, cancel := context.WithTimeout(ctx, readyTimeout)
+	defer cancel()
+	r, err := c.request(ctx, Request{Count: &Count{Pool: req.ClusterPool, Namespace: ipam.NamespaceOf(req.Owner)}})
+	if err != nil {
+		fmt.Fprintf(os.Stderr, "underlay: quota.perNamespace of pool %q counts only the addresses on this node: %v\n", req.ClusterPool, err)
+	}
+	return r.Count
 }
 
 // claimFor asks the agent to claim a block. It waits only a short time for an unavailable agent if the node has an address.
@@ -212,14 +229,14 @@ func (c *Client) Collect(ctx context.Context, network, runtime string, valid fun
 	return errors.Join(errs...)
 }
 
-// Status reports why an ADD would fail, also if it is repeated: the ledger cannot be used, the node does not know the pool, or, with
+// Status reports why an ADD would fail, also if it is repeated: the ledger cannot be used, the node does not know the pool or has no range of it, or, with
 // StatusOnExhausted, the pool is full.
 func (c *Client) Status(ctx context.Context, cfg ipam.Config) error {
 	p := cfg.Pool
 	if cfg.ClusterPool != "" {
 		var err error
-		if p, err = c.ClusterPool(ctx, cfg.ClusterPool); err != nil {
-			return err
+		if p, err = c.ClusterPool(ctx, cfg.ClusterPool); err != nil || p.NoRange != "" {
+			return cmp.Or(err, p.NoRangeError())
 		}
 	}
 	if !cfg.StatusOnExhausted {

@@ -21,6 +21,15 @@ func (w NetworkWait) IsOver(networks map[string]ipam.NetworkState) bool {
 	return n.Ready && (n.MasqueradeReady || !w.Masquerade)
 }
 
+// CheckSelected fails if a network of the datastore has this name, and does not select this node. It needs no agent.
+func (c *Client) CheckSelected(ctx context.Context, name string) error {
+	networks, err := c.Networks(ctx)
+	if networks[name].Excluded {
+		return &ipam.FieldError{Code: ipam.CodeTryAgainLater, Msg: ipam.ExcludedReason(name)}
+	}
+	return err
+}
+
 // WaitNetwork waits until a network is ready on this node and, with masquerade, its masquerading too, for at most five seconds. If the
 // ledger says so already, it needs no agent.
 func (c *Client) WaitNetwork(ctx context.Context, name string, masquerade bool) (ipam.NetworkState, error) {

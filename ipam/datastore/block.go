@@ -68,7 +68,8 @@ var blocks = converter[Block]{BlockKind,
 	func(b Block) Object {
 		return Object{Kind: BlockKind, Meta: b.Meta, Labels: map[string]string{v1alpha1.PoolLabel: b.PoolName}, Spec: encode(v1alpha1.IPBlockSpec{
 			Pool: v1alpha1.Name(b.PoolName), PoolUID: b.Pool, CIDR: v1alpha1.CIDR(b.CIDR.String()), Node: string(b.Node), Ledger: b.Ledger,
-			Owner: b.Owner, InUse: b.InUse, MAC: v1alpha1.MAC(b.MAC), ReservedAt: microTime(b.ReservedAt), ReleaseRequestedAt: microTime(b.ReleaseRequestedAt),
+			Owner: b.Owner, Namespace: ipam.NamespaceOf(b.Owner), InUse: b.InUse, MAC: v1alpha1.MAC(b.MAC),
+			ReservedAt: microTime(b.ReservedAt), ReleaseRequestedAt: microTime(b.ReleaseRequestedAt),
 		})}
 	},
 	func(o Object) (Block, error) {

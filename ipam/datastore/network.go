@@ -31,13 +31,18 @@ var networks = converter[Network]{NetworkKind,
 			return n, err
 		}
 		_, err := ipam.ParseMACRanges("spec.guard.allowedMACs", ptr.Deref(n.Spec.Guard, v1alpha1.Guard{}).AllowedMACs)
-		return n, cmp.Or(err, checkSelector("spec.namespaceSelector", n.Spec.NamespaceSelector))
+		return n, cmp.Or(err, checkSelector("spec.namespaceSelector", n.Spec.NamespaceSelector), checkSelector("spec.nodeSelector", n.Spec.NodeSelector))
 	},
 }
 
 // IsRouted reports whether the nodes have routes to each other's blocks.
 func (n Network) IsRouted() bool {
 	return n.Spec.Type == v1alpha1.NetworkHostGW || n.Spec.Type == v1alpha1.NetworkVXLAN
+}
+
+// SelectsNode reports whether containers may be attached on a node with these labels.
+func (n Network) SelectsNode(labels map[string]string) bool {
+	return n.Spec.NodeSelector == nil || Selects(n.Spec.NodeSelector, labels)
 }
 
 // HasVNI reports whether packets of the network carry a VNI.
@@ -136,7 +141,7 @@ func (n Network) vniPath() string {
 	return "spec.vxlan.vni"
 }
 
-// checkPool checks that the pool exists, has the same tenant, and fits the type of the network.
+// checkPool checks that the pool exists, has the same tenant, and fits the type and the VLAN of the network.
 func (n Network) checkPool(pools []Pool) error {
 	const path = "spec.ipam.pool"
 	if n.Pool() == "" {
@@ -156,6 +161,15 @@ func (n Network) checkPool(pools []Pool) error {
 		return ipam.FieldErrorf(path, "pool %q belongs to tenant %q, and the network to tenant %q", p.Name, p.Spec.Tenant, n.Spec.Tenant)
 	case p.IsRouted() != n.IsRouted() && !takesBoth:
 		return ipam.FieldErrorf(path, "pool %q is %s; a network of type %s needs a %s pool", p.Name, p.Spec.Mode, n.Spec.Type, mode)
+	}
+	for _, r := range pools[i].ranges() {
+		switch on := n.OnParent(); {
+		case r.VLAN == 0:
+		case on.Parent == "":
+			return ipam.FieldErrorf(path, "range %s of pool %q has a vlan, which needs a network of type Macvlan or IPVlan", r.Subnet, n.Pool())
+		case on.VLAN != 0 && on.VLAN != r.VLAN:
+			return ipam.FieldErrorf(path, "range %s of pool %q has vlan %d, and the network has vlan %d; remove that of the network", r.Subnet, n.Pool(), r.VLAN, on.VLAN)
+		}
 	}
 	return nil
 }

@@ -8,6 +8,7 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/types"
 
+	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
 )
 
@@ -84,9 +85,11 @@ type Selector struct {
 	Node NodeID
 	// Owner selects the blocks of an owner. It cannot be combined with Node.
 	Owner string
+	// Namespace selects the blocks whose owners are pods of a namespace. It cannot be combined with the other fields.
+	Namespace string
 }
 
-// Index returns the pool, the node and the owner of a block; zero for other kinds.
+// Index returns the pool, the node, the owner and the namespace of a block; zero for other kinds.
 func (o Object) Index() Selector {
 	var s struct {
 		PoolUID, Node, Owner string
@@ -94,7 +97,7 @@ func (o Object) Index() Selector {
 	if o.Kind == BlockKind {
 		_ = json.Unmarshal(o.Spec, &s) // an error is reported when the block is decoded
 	}
-	return Selector{Pool: s.PoolUID, Node: NodeID(s.Node), Owner: s.Owner}
+	return Selector{Pool: s.PoolUID, Node: NodeID(s.Node), Owner: s.Owner, Namespace: ipam.NamespaceOf(s.Owner)}
 }
 
 // Check returns why agents cannot use the object; nil if they can.

@@ -47,25 +47,29 @@ const (
 	routedBlock, routedBlockIPv6 = 26, 122
 )
 
+// ranges returns those of both families, in the order of IPAM.
+func (p Pool) ranges() []v1alpha1.Range {
+	return slices.Concat(ptr.Deref(p.Spec.IPv4, v1alpha1.Addresses{}).Ranges, ptr.Deref(p.Spec.IPv6, v1alpha1.Addresses{}).Ranges)
+}
+
 // Subnets returns the subnets of the ranges, each once. Unlike IPAM, it also does so for an invalid pool.
 func (p Pool) Subnets() (all []netip.Prefix) {
-	for _, family := range []*v1alpha1.Addresses{p.Spec.IPv4, p.Spec.IPv6} {
-		for _, r := range ptr.Deref(family, v1alpha1.Addresses{}).Ranges {
-			if subnet, err := netip.ParsePrefix(string(r.Subnet)); err == nil && !slices.Contains(all, subnet) {
-				all = append(all, subnet)
-			}
+	for _, r := range p.ranges() {
+		if subnet, err := netip.ParsePrefix(string(r.Subnet)); err == nil && !slices.Contains(all, subnet) {
+			all = append(all, subnet)
 		}
 	}
 	return all
 }
 
-// IPAM returns the pool in the form that the ledger uses. Errors are *ipam.FieldError with a path that begins with "spec".
+// IPAM returns the pool with the ranges of all nodes; see OnNode. Errors are *ipam.FieldError with a path that begins with "spec".
 func (p Pool) IPAM() (ipam.Pool, error) {
 	s := p.Spec
 	out := ipam.Pool{Name: p.Name, UID: p.UID, Tenant: string(s.Tenant), Routed: p.IsRouted(), BlockSize: flatBlock, BlockSizeIPv6: flatBlockIPv6}
 	if out.Routed {
 		out.BlockSize, out.BlockSizeIPv6 = routedBlock, routedBlockIPv6
 	}
+	out.NamespaceQuota = int(s.Quota.PerNamespace)
 	out.BlockSize, out.BlockSizeIPv6 = cmp.Or(int(s.BlockSize.IPv4), out.BlockSize), cmp.Or(int(s.BlockSize.IPv6), out.BlockSizeIPv6)
 	err := out.LoadReuse("spec.", strings.ToLower(string(s.Sticky)), string(s.StickyFor), string(s.Cooldown), string(s.Quarantine))
 	if err != nil {
@@ -117,6 +121,9 @@ func loadRangeSet(p ipam.Pool, family string, ranges []v1alpha1.Range) (ipam.Ran
 			return nil, ipam.FieldErrorf(path+".subnet", "%s is smaller than a block of /%d; set blockSize.%s to %d or more", r.Subnet, size, family, r.Subnet.Bits())
 		case set[i:i+1].Size() == 0:
 			return nil, ipam.FieldErrorf(path, "has no usable address: exclusions and the network, gateway and broadcast addresses of the /%d blocks cover all of %s", size, r.Interval)
+		}
+		if err := checkSelector(fmt.Sprintf("%s[%d].nodeSelector", path, i), ranges[i].NodeSelector); err != nil {
+			return nil, err
 		}
 	}
 	return set, nil

@@ -22,7 +22,8 @@ import (
 // cooldown ends first.
 //
 // Errors are *ipam.FieldError for an invalid request, *ipam.AddressInUseError for a requested address, *ipam.OwnerAddressError in a sticky
-// pool, *ipam.ExhaustedError, *ipam.AskAgentError if the agent may claim a block, and *ipam.LedgerError.
+// pool, *ipam.ExhaustedError, *ipam.VLANError, *ipam.QuotaError, ipam.ErrNotCounted, *ipam.AskAgentError if the agent may claim a block,
+// and *ipam.LedgerError.
 func (l *Ledger) Allocate(ctx context.Context, req ipam.AllocateRequest) (out ipam.Allocation, err error) {
 	if err := validate(req); err != nil {
 		return out, err
@@ -77,6 +78,12 @@ func (t *tx) allocate(req ipam.AllocateRequest) (out ipam.Allocation, err error)
 		if req.Pool, err = t.poolByName(req.ClusterPool); err != nil {
 			return out, err
 		}
+		switch p := req.Pool; {
+		case p.NoRange != "":
+			return out, p.NoRangeError()
+		case p.VLAN != 0 && p.VLAN != req.VLAN:
+			return out, &ipam.VLANError{Pool: p.Name, VLAN: p.VLAN}
+		}
 		if out.Routes, err = req.Pool.RoutesOf(req.Routes); err != nil {
 			return out, err
 		}
@@ -99,6 +106,9 @@ func (t *tx) allocate(req ipam.AllocateRequest) (out ipam.Allocation, err error)
 			}
 			old = ipam.AttachmentRecord{}
 		}
+		if err := t.checkQuota(req); err != nil {
+			return out, err
+		}
 		if choices, err = t.choose(req); err != nil {
 			return out, err
 		}
@@ -113,6 +123,29 @@ func (t *tx) allocate(req ipam.AllocateRequest) (out ipam.Allocation, err error)
 		out.SameMode, out.OtherMode, err = t.parentUsers(req)
 	}
 	return out, errors.Join(err, t.expire(req.Pool.Tenant))
+}
+
+// checkQuota fails if the namespace of a pod would have more addresses than its pool allows. The addresses of this node are
+// counted in the transaction that allocates, so its own ADDs never exceed the quota together.
+func (t *tx) checkQuota(req ipam.AllocateRequest) error {
+	p, namespace := req.Pool, ipam.NamespaceOf(req.Owner)
+	if p.NamespaceQuota == 0 || namespace == "" {
+		return nil
+	}
+	if req.UsedElsewhere == nil {
+		return ipam.ErrNotCounted
+	}
+	used, prefix := *req.UsedElsewhere, join(p.Tenant)
+	err := scanRecords(t, bucketAddress, prefix, prefix, func(r ipam.AddressRecord) (bool, error) {
+		if r.State == ipam.Allocated && ipam.NamespaceOf(r.Owner) == namespace && countsFor(p, r, claimedBlock{}) {
+			used++
+		}
+		return true, nil
+	})
+	if err == nil && used+len(p.RangeSets) > p.NamespaceQuota {
+		err = &ipam.QuotaError{Pool: p.Name, Namespace: namespace, Used: used, Quota: p.NamespaceQuota}
+	}
+	return err
 }
 
 // choice is an address to allocate, with its range, and its record if it has one.
@@ -162,6 +195,7 @@ func (t *tx) allocatedTo(have ipam.AttachmentRecord, a netip.Addr) (ipam.Address
 func (t *tx) store(out *ipam.Allocation, req ipam.AllocateRequest, choices []choice, old ipam.AttachmentRecord) error {
 	next := ipam.AttachmentRecord{
 		Attachment: req.Attachment, Runtime: req.Runtime, Netns: req.Netns, Owner: req.Owner, PodUID: req.PodUID, MAC: req.MAC, Shared: req.Shared, ConflictDetectionOff: req.ConflictDetectionOff, Since: t.now,
+		NetworkRevision: req.NetworkRevision, PoolVLAN: req.Pool.VLAN,
 	}
 	if next.Derived = req.Derived; req.Derived.PoolRoutes {
 		next.Derived.Routes = out.Routes

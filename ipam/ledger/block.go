@@ -217,7 +217,7 @@ func countsFor(p ipam.Pool, r ipam.AddressRecord, b claimedBlock) bool {
 		return r.PoolUID == p.UID
 	}
 	_, inRange := p.Find(r.Address.Addr()) // allocated by a local pool
-	return inRange
+	return inRange || p.IsOfOtherNodes(r.Address.Addr())
 }
 
 // addUse updates the use of a block with the record of one of its addresses.

@@ -27,7 +27,7 @@ func (t *tx) setPool(p ipam.Pool) error {
 // allPools returns the pools, without those that were deleted.
 func (t *tx) allPools() (pools []ipam.Pool, err error) {
 	err = scanRecords(t, bucketPool, nil, nil, func(p ipam.Pool) (bool, error) {
-		if len(p.RangeSets) > 0 {
+		if len(p.RangeSets)+len(p.OtherRanges) > 0 {
 			pools = append(pools, p)
 		}
 		return true, nil
@@ -115,7 +115,7 @@ func (t *tx) deletePool(p ipam.Pool, nameUsed bool) error {
 		return err
 	}
 	if hasBlocks {
-		p.RangeSets, p.Routes = nil, nil
+		p.RangeSets, p.OtherRanges, p.Routes = nil, nil, nil
 		return t.setPool(p)
 	}
 	return errors.Join(t.del(bucketPoolUsage, []byte(p.UID)), t.del(bucketPool, []byte(p.ID())))

@@ -327,7 +327,7 @@ func (t *tx) setAttachment(old, next ipam.AttachmentRecord) error {
 			}
 		}
 	}
-	if len(next.Addresses) == 0 && next.Shared.IsEmpty() {
+	if len(next.Addresses) == 0 && next.Shared.IsEmpty() && next.NetworkRevision == "" {
 		return t.del(bucketAttachment, attachmentKey(old.Attachment))
 	}
 	return put(t, bucketAttachment, attachmentKey(next.Attachment), next)

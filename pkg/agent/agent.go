@@ -51,12 +51,15 @@ import (
 	"github.com/underlay-cni/underlay/pkg/agent/netstatus"
 	"github.com/underlay-cni/underlay/pkg/agent/networks"
 	"github.com/underlay-cni/underlay/pkg/agent/node"
+	"github.com/underlay-cni/underlay/pkg/agent/nodestatus"
 	"github.com/underlay-cni/underlay/pkg/agent/podnetworks"
+	"github.com/underlay-cni/underlay/pkg/agent/readiness"
 	"github.com/underlay-cni/underlay/pkg/agent/routing"
 	"github.com/underlay-cni/underlay/pkg/agent/segments"
 	"github.com/underlay-cni/underlay/pkg/agent/server"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/controller"
+	"github.com/underlay-cni/underlay/pkg/guard"
 	"github.com/underlay-cni/underlay/pkg/link"
 )
 
@@ -107,7 +110,8 @@ func Run(ctx context.Context, c config.Config, pluginDir string, log *slog.Logge
 		defer func() { err = errors.Join(err, backend.Close()) }()
 		cache = datastore.NewCache(backend)
 	}
-	a.state = state.New(state.Config{Ledger: a.ledger, Log: log, DrainFile: c.DrainFile(), Cache: cache, Node: c.Node, Reaches: reaches(c)})
+	a.state = state.New(state.Config{Ledger: a.ledger, Log: log, DrainFile: c.DrainFile(), Cache: cache, Node: c.Node, Reaches: reaches(c),
+		Labels: c.Labels, Kubernetes: c.Datastore != nil && c.Datastore.Kubernetes != nil})
 	a.plugins = server.Plugins{RunDir: c.RunDir, State: a.state, Log: log}
 	a.api = server.APIConfig{Config: c, Version: Version(), Ledger: a.ledger, State: a.state, Log: log, Events: a.events,
 		Registry: a.metrics, Pending: a.pending}
@@ -176,7 +180,8 @@ func (a *agent) addClusterTasks(backend datastore.Backend) error {
 	}
 	member, err := blocks.New(blocks.Config{
 		Backend: backend, State: a.state, Lead: lead, Ledger: a.ledger, Node: a.Node, Hostname: a.Hostname, StateFile: a.StateFile(),
-		Log: a.log, Registry: a.metrics, Notify: func(e block.EventType, b datastore.BlockSpec) { a.events.Add(blockEvent(a.Node, e, b)) },
+		ByAddress: true, Log: a.log, Registry: a.metrics,
+		Notify: func(e block.EventType, b datastore.BlockSpec) { a.events.Add(blockEvent(a.Node, e, b)) },
 	})
 	if err != nil {
 		return err
@@ -187,9 +192,11 @@ func (a *agent) addClusterTasks(backend datastore.Backend) error {
 		routes,
 		firewall.New(firewall.Config{Log: a.log, Registry: a.metrics, AcceptForwarded: a.AcceptForwarded}),
 		networks.Task{Ledger: a.ledger},
+		&readiness.Task{ProbeGuard: func() error { return guard.Probe(a.RunDir) }},
+		nodestatus.Task{Client: member.Client},
 		gateways.Task{Ledger: a.ledger, Log: a.log},
 	)
-	a.plugins.Claimer, a.api.Routing = member, routes
+	a.plugins.Claimer, a.plugins.Counter, a.api.Routing = member, member, routes
 	if b, ok := backend.(*etcd.Backend); ok {
 		a.state.Add(&members.Task{Members: b.Members})
 	}

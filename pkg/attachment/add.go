@@ -37,9 +37,17 @@ func Add(ctx context.Context, req *cni.Request, conf *Config) (*current.Result, 
 	if err := c.choosePool(ctx); err != nil {
 		return nil, err
 	}
+	if c.ipam.ClusterPool != "" || c.NetworkRevision != "" {
+		if err := c.client.CheckSelected(ctx, cmp.Or(c.networkObject, c.Name)); err != nil {
+			return nil, err
+		}
+	}
 	const attempts = 16
 	for n := 1; ; n++ {
 		res, err := c.add(ctx)
+		if c.takeVLAN(err) {
+			res, err = c.add(ctx)
+		}
 		var conflict *conflictError
 		switch {
 		case errors.As(err, &conflict) && c.usesOtherIPAM():
@@ -70,6 +78,20 @@ func (c *call) choosePool(ctx context.Context) error {
 	}
 	return nil
 }
+
+// takeVLAN reports whether an attempt has failed because the ranges of this node are in a VLAN, and the next one uses that.
+// The ledger tells it when it allocates, which is after the parent is chosen.
+func (c *call) takeVLAN(err error) bool {
+	var other *ipam.VLANError
+	if !errors.As(err, &other) || c.VLAN != 0 || c.LinkInContainer || !c.hasParent() {
+		return false
+	}
+	c.VLAN, c.vlanOfRange = other.VLAN, true
+	return true
+}
+
+// hasParent reports whether the link is a macvlan or ipvlan, or replaces one.
+func (c *call) hasParent() bool { return c.PluginLinkType.Kind() != "veth" }
 
 // attempt is the state of one attempt of an ADD.
 type attempt struct {
@@ -253,7 +275,7 @@ func (a *attempt) waitForAgent(ctx context.Context) error {
 }
 
 // allocate records the attachment, and chooses its addresses and MAC. It does not record an
-// attachment that has no addresses of our IPAM and shares nothing on the host.
+// attachment that has no addresses of our IPAM, shares nothing on the host, and is of no Network.
 func (a *attempt) allocate(ctx context.Context) (err error) {
 	if a.ipamType == "" {
 		prev, err := a.linkType.addressesWithoutIPAM(a.call)
@@ -265,6 +287,7 @@ func (a *attempt) allocate(ctx context.Context) (err error) {
 	req := ipam.AllocateRequest{
 		Attachment: a.id, Shared: a.shared, Owner: a.req.Args.Owner, PodUID: a.req.Args.PodUID, Runtime: client.Runtime(a.req.Path),
 		Netns: ledger.NetnsRef(a.containerNS), ConflictDetectionOff: a.ConflictDetection == DetectOff,
+		NetworkRevision: a.NetworkRevision, VLAN: cmp.Or(a.parent.onDemandVLAN, a.parent.VLAN),
 	}
 	if req.Derived, err = a.derived(); err != nil {
 		return err
@@ -275,7 +298,7 @@ func (a *attempt) allocate(ctx context.Context) (err error) {
 	switch {
 	case a.ipamType == BuiltinIPAM:
 		err = a.allocateAddresses(ctx, req)
-	case a.shared.IsEmpty():
+	case a.shared.IsEmpty() && a.NetworkRevision == "":
 		return nil
 	default:
 		err = a.requestAllocation(ctx, req)

@@ -80,6 +80,9 @@ type Config struct {
 	// ConflictDetection is one of the Detect constants. The default is fast, except in two cases where it is off: the link cannot probe,
 	// or it is in a VXLAN segment and uses our IPAM.
 	ConflictDetection string `json:"conflictDetection"`
+	// NetworkRevision says that the configuration was made from the Network of its name, and identifies the settings of that
+	// which cannot change in a running container. The ledger records it for the agent.
+	NetworkRevision string `json:"networkRevision"`
 
 	// PluginLinkType is how the plugin attaches containers. It is not part of the configuration.
 	PluginLinkType LinkType
@@ -102,6 +105,7 @@ type call struct {
 	req           *cni.Request
 	linkType      LinkType // with guard it differs from Config.PluginLinkType
 	networkObject string   // that of Config, unless the pod has chosen another pool
+	vlanOfRange   bool     // Config.VLAN is that of the node's ranges, not of the configuration
 	id            ipam.AttachmentID
 	client        *client.Client
 

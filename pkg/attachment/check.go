@@ -89,6 +89,7 @@ func Check(ctx context.Context, req *cni.Request, conf *Config) error {
 
 // checkInterface compares the interface want of prev, its addresses and its routes with the kernel.
 func (c *call) checkInterface(ctx context.Context, containerNL, parentNL *rtnl.Handle, prev *current.Result, want *current.Interface, addrs []netip.Prefix) error {
+	c.takeActualVLAN(containerNL, parentNL)
 	p, err := c.linkType.findParent(c, parentNL, c.actualMasterName(containerNL, parentNL))
 	if err != nil {
 		return err
@@ -119,6 +120,25 @@ func (c *call) checkInterface(ctx context.Context, containerNL, parentNL *rtnl.H
 	return checkRoutes(containerNL, l, slices.DeleteFunc(slices.Clone(prev.Routes), func(route *types.Route) bool {
 		return slices.Contains(r.Derived.Replaced, routeOf(route).Dst)
 	}))
+}
+
+// takeActualVLAN takes the VLAN of the link if that may have come from its range. The pool does not tell: the node may have
+// other ranges by now.
+func (c *call) takeActualVLAN(containerNL, parentNL *rtnl.Handle) {
+	if c.ipam.ClusterPool == "" || c.VLAN != 0 || c.LinkInContainer || !c.hasParent() || c.Guard {
+		return
+	}
+	l, err := containerNL.LinkByName(c.req.IfName)
+	if err != nil {
+		return // checkLink reports that
+	}
+	lower, err := parentNL.LinkByIndex(l.Parent)
+	if err != nil || lower.Kind != "vlan" {
+		return
+	}
+	if master, err := parentNL.LinkByName(c.masterName()); err == nil && lower.IsOn(master) {
+		c.VLAN, c.vlanOfRange = lower.VLAN, true
+	}
 }
 
 // actualMasterName returns the configured name of the parent. If there is none, it returns the

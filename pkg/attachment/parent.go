@@ -131,6 +131,9 @@ func (c *call) findHostParent(h *rtnl.Handle, name string) (p parent, err error)
 	}
 	// A sub-interface that another program has created is a parent like any other.
 	l, err := h.LinkByName(fmt.Sprintf("%s.%d", p.Name, p.onDemandVLAN))
+	if errors.Is(err, rtnl.ErrNotFound) && c.vlanOfRange {
+		l, err = findHostVLAN(h, p)
+	}
 	switch {
 	case errors.Is(err, rtnl.ErrNotFound):
 	case err != nil:
@@ -139,6 +142,19 @@ func (c *call) findHostParent(h *rtnl.Handle, name string) (p parent, err error)
 		p.Link, p.onDemandVLAN = l, 0
 	}
 	return p, nil
+}
+
+// findHostVLAN finds the sub-interface that another program has created under any name: the nodes of a pool have different
+// VLANs, so master cannot name it. The error wraps rtnl.ErrNotFound if there is none.
+func findHostVLAN(h *rtnl.Handle, p parent) (rtnl.Link, error) {
+	if _, err := h.LinkByName(link.VLANName(p.Name, p.onDemandVLAN)); err == nil {
+		return rtnl.Link{}, rtnl.ErrNotFound // there is only one for each ID, so spare the list of all links
+	}
+	l, found, err := link.FindVLAN(h, p.Link, p.onDemandVLAN)
+	if err == nil && (!found || link.IsOwnVLAN(l) || l.Name == link.VLANName(p.Name, p.onDemandVLAN)) {
+		err = rtnl.ErrNotFound
+	}
+	return l, err
 }
 
 // qinqError refuses a VLAN on a sub-interface that is created on demand. Such an interface

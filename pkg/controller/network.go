@@ -82,8 +82,9 @@ func (t *term) checkUse(n datastore.Network, s v1alpha1.NetworkStatus, hasNodes 
 	if definitions.Err != nil && !definitions.Usable {
 		return datastore.Problem{Reason: v1alpha1.ReasonDefinitionFailed, Message: definitions.Err.Error()}, true
 	}
-	if s.Nodes > 0 && s.ReadyNodes == 0 {
+	if hasNodes && s.ReadyNodes == 0 {
 		p.Reason = v1alpha1.ReasonNoNodeReady
+		p.Message = "spec.nodeSelector selects no node, or no agent has reported on the network; see the NodeState objects"
 	}
 	if failing := s.NotReadyNodes; len(failing) > 0 {
 		var names []string
@@ -114,8 +115,10 @@ func (c *cluster) sumReports() map[string]*v1alpha1.NetworkStatus {
 			if s == nil || report.ObservedGeneration != generations[string(report.Name)] {
 				continue
 			}
+			if s.OutdatedPods += report.OutdatedPods; report.Excluded {
+				continue
+			}
 			s.Nodes++
-			s.OutdatedPods += report.OutdatedPods
 			if report.Ready {
 				s.ReadyNodes++
 				continue

@@ -120,6 +120,17 @@ func TestRestoredVNI(t *testing.T) {
 	})
 }
 
+// TestExcludedNodes: a node that a network does not select is not one on which it fails, but its pods count.
+func TestExcludedNodes(t *testing.T) {
+	c := cluster{networks: []datastore.Network{{Meta: datastore.Meta{Name: "lan"}}}, states: []datastore.NodeState{
+		{Status: v1alpha1.NodeStateStatus{Networks: []v1alpha1.NodeNetwork{{Name: "lan", Ready: true}}}},
+		{Status: v1alpha1.NodeStateStatus{Networks: []v1alpha1.NodeNetwork{{Name: "lan", Excluded: true, Message: "not selected", OutdatedPods: 2}}}},
+	}}
+	if diff := cmp.Diff(&v1alpha1.NetworkStatus{Nodes: 1, ReadyNodes: 1, OutdatedPods: 2}, c.sumReports()["lan"]); diff != "" {
+		t.Errorf("(-want +got):\n%s", diff)
+	}
+}
+
 // TestNodesOfNetwork: a network says on which nodes it does not work, by the names of the hosts.
 func TestNodesOfNetwork(t *testing.T) {
 	run(t, func(f *fixture) {
@@ -149,6 +160,7 @@ func TestNodesOfNetwork(t *testing.T) {
 		if f.during(settle); f.networkStatus("lan").Nodes != 0 {
 			f.Errorf("reports about eth1 count for eth2: %+v", f.networkStatus("lan"))
 		}
+		f.wantReady(datastore.NetworkKind, "lan", "False NoNodeReady: spec.nodeSelector selects no node, or no agent has reported on the network; see the NodeState objects")
 	})
 }
 

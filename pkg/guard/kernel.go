@@ -19,6 +19,28 @@ func unsupported(lack string) error {
 		ErrNotSupported, lack)
 }
 
+// Probe returns the error that Load would get from the kernel, which wraps ErrNotSupported if that cannot run the programs. It
+// leaves nothing in the kernel. Unless the programs of this run directory are loaded, it takes as long as Load.
+func Probe(runDir string) error {
+	if _, err := os.Stat(pinsOf(runDir)); err == nil {
+		return nil
+	}
+	if err := checkBTF(); err != nil {
+		return err
+	}
+	spec, err := loadBpf()
+	if err != nil {
+		return err
+	}
+	spec.Maps[bpfMapFlows].MaxEntries = 1
+	all, err := ebpf.NewCollection(spec)
+	if err != nil {
+		return explain(kernelRelease(), err)
+	}
+	all.Close()
+	return nil
+}
+
 // checkBTF fails if the kernel does not describe its types. The programs need them to see which offloads a frame asks for.
 func checkBTF() error {
 	const path = "/sys/kernel/btf/vmlinux"

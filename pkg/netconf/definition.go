@@ -14,8 +14,9 @@ const NetworkLabel = v1alpha1.Group + "/network"
 // Definition returns the NetworkAttachmentDefinition of a network, without a namespace.
 func Definition(n datastore.Network) *nad.NetworkAttachmentDefinition {
 	return &nad.NetworkAttachmentDefinition{
-		ObjectMeta: metav1.ObjectMeta{Name: n.Name, Labels: map[string]string{NetworkLabel: n.Name}},
-		Spec:       nad.NetworkAttachmentDefinitionSpec{Config: string(Secondary(n))},
+		ObjectMeta: metav1.ObjectMeta{Name: n.Name, Labels: map[string]string{NetworkLabel: n.Name},
+			Annotations: map[string]string{v1alpha1.ResourceAnnotation: v1alpha1.ResourceName(n.Name)}},
+		Spec: nad.NetworkAttachmentDefinitionSpec{Config: string(Secondary(n))},
 	}
 }
 

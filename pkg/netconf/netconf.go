@@ -3,7 +3,9 @@
 package netconf
 
 import (
+	"crypto/sha256"
 	"encoding/json"
+	"fmt"
 	"maps"
 	"reflect"
 	"strings"
@@ -24,6 +26,29 @@ func Secondary(n datastore.Network) []byte { return list(n.Name, plugins(n)) }
 // portmap of containernetworking/plugins.
 func Primary(n datastore.Network) []byte {
 	return list(n.Name, append(plugins(n), keys{"type": "underlay-portmap", "capabilities": keys{"portMappings": true}}))
+}
+
+// Revision returns a hash of the settings of a network that cannot change in a running container. A container is outdated if
+// the configuration that attached it had another one. A new field of the specification counts unless it is cleared here.
+func Revision(n datastore.Network) string {
+	s := n.Spec.DeepCopy()
+	s.NamespaceSelector, s.NodeSelector, s.ConflictDetection = nil, nil, "" // they matter only to ADD
+	if m := s.Macvlan; m != nil {
+		m.HostAccess, m.Services = m.HostAccess || m.Services != nil, nil
+	}
+	if i := s.IPVlan; i != nil {
+		i.HostAccess, i.Services = i.HostAccess || i.Services != nil, nil
+	}
+	if s.Type == v1alpha1.NetworkSegment {
+		s.Segment = new(ptr.Deref(s.Segment, v1alpha1.Segment{}))
+		s.Segment.VNI, s.Segment.Port = v1alpha1.VNI(n.VNI()), v1alpha1.Port(n.Port())
+	}
+	s.HostGW, s.VXLAN = nil, nil // the agent changes routes and tunnels
+	text, err := json.Marshal([]any{s, n.Routing().Bridge, ptr.Deref(n.Routing().IPMasq, true)})
+	if err != nil {
+		panic(err) // the values are those of a JSON object
+	}
+	return fmt.Sprintf("%.6x", sha256.Sum256(text))
 }
 
 // list disables GC, by which CRI-O detaches the containers of other runtimes.
@@ -65,7 +90,7 @@ func plugins(n datastore.Network) []keys {
 func linkKeys(n datastore.Network) keys {
 	s, on, guard := n.Spec, n.OnParent(), ptr.Deref(n.Spec.Guard, v1alpha1.Guard{})
 	link := keys{
-		"type": "underlay-macvlan", "capabilities": keys{"ips": true, "mac": true, "bandwidth": true},
+		"type": "underlay-macvlan", "networkRevision": Revision(n), "capabilities": keys{"ips": true, "mac": true, "bandwidth": true},
 		"master": on.Parent, "vlan": on.VLAN, "hostAccess": on.HostAccess, "services": on.Services, "acceptRA": on.AcceptRA,
 		"mtu": s.MTU, "macPrefix": s.MACPrefix, "dns": s.DNS, "conflictDetection": strings.ToLower(string(s.ConflictDetection)),
 		"guard": s.Guard != nil, "allowedAddresses": guard.AllowedAddresses, "allowedMACs": guard.AllowedMACs, "allowedEtherTypes": guard.AllowedEtherTypes,

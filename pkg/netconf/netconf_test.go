@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"reflect"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/google/go-cmp/cmp"
@@ -60,16 +61,44 @@ func TestConfiguration(t *testing.T) {
 				}
 			}
 			n := datastoretest.Network("lan", tt.spec)
-			check(Secondary(n), tt.plugins)
-			check(Primary(n), tt.plugins+", {type: underlay-portmap, capabilities: {portMappings: true}}")
+			plugins := strings.Replace(tt.plugins, "capabilities:", "networkRevision: '"+Revision(n)+"', capabilities:", 1)
+			check(Secondary(n), plugins)
+			check(Primary(n), plugins+", {type: underlay-portmap, capabilities: {portMappings: true}}")
 		})
+	}
+}
+
+// TestRevision: the revision changes exactly with the settings that running containers do not follow.
+func TestRevision(t *testing.T) {
+	t.Parallel()
+	const lan, pods = "type: Macvlan, ipam: {pool: p}, macvlan: {parent: eth1", "type: VXLAN, ipam: {pool: p}"
+	for _, tt := range []struct {
+		before, after string
+		outdated      bool
+	}{
+		{lan + "}", lan + "}, guard: {}", true},
+		{lan + "}", lan + ", mode: Private}", true},
+		{lan + "}", lan + "0}", true},
+		{lan + "}", lan + ", vlan: 7}", true},
+		{lan + "}", lan + "}, mtu: 1400", true},
+		{lan + "}", lan + ", services: [10.96.0.0/16]}", true},
+		{pods, "type: VXLAN, ipam: {pool: q}", true},
+		{pods, pods + ", vxlan: {ipMasq: false}", true},
+		{"type: Segment, segment: {vni: 7}", "type: Segment, segment: {vni: 8}", true},
+		{lan + ", services: [10.96.0.0/16]}", lan + ", services: [10.96.0.0/12]}", false},
+		{lan + "}", lan + "}, nodeSelector: {}, namespaceSelector: {}, conflictDetection: Thorough", false},
+		{pods, pods + ", vxlan: {directRouting: true, ipMasq: true}", false},
+	} {
+		if got := Revision(datastoretest.Network("n", tt.before)) != Revision(datastoretest.Network("n", tt.after)); got != tt.outdated {
+			t.Errorf("from {%s} to {%s}: outdated is %v", tt.before, tt.after, got)
+		}
 	}
 }
 
 // TestEveryField: each field of the specification changes the configuration, unless only the agent needs it.
 func TestEveryField(t *testing.T) {
 	t.Parallel()
-	ofAgent := []string{"Tenant", "NamespaceSelector", "HostGW.ViaRouters", "VXLAN.Tunnel", "VXLAN.DirectRouting"}
+	ofAgent := []string{"Tenant", "NamespaceSelector", "NodeSelector", "HostGW.ViaRouters", "VXLAN.Tunnel", "VXLAN.DirectRouting"}
 	members := []string{"Macvlan", "IPVlan", "HostGW", "VXLAN", "Segment"}
 	for _, member := range members {
 		n := datastoretest.Network("lan", "type: "+member)
@@ -88,7 +117,8 @@ func checkField(t *testing.T, n *datastore.Network, path string, v reflect.Value
 	if slices.Contains(except, path) {
 		return
 	}
-	before := Secondary(*n)
+	conf := func() []byte { return bytes.ReplaceAll(Secondary(*n), []byte(Revision(*n)), nil) }
+	before := conf()
 	switch v.Kind() {
 	case reflect.Struct:
 		for i := range v.NumField() {
@@ -110,7 +140,7 @@ func checkField(t *testing.T, n *datastore.Network, path string, v reflect.Value
 	default:
 		v.SetInt(1)
 	}
-	if bytes.Equal(before, Secondary(*n)) {
+	if bytes.Equal(before, conf()) {
 		t.Errorf("type %s: %s does not reach the configuration", n.Spec.Type, path)
 	}
 }

@@ -332,6 +332,10 @@ spec:
                   of one address has one.
                 pattern: ^[0-9a-fA-F]{2}(:[0-9a-fA-F]{2}){5}$
                 type: string
+              namespace:
+                description: Namespace of the owner, if that is a pod. Agents select
+                  by it to count the addresses of a namespace.
+                type: string
               node:
                 description: Node that holds the block. A block without one is reserved
                   for its owner.
@@ -377,6 +381,7 @@ spec:
     - jsonPath: .spec.poolUID
     - jsonPath: .spec.node
     - jsonPath: .spec.owner
+    - jsonPath: .spec.namespace
     served: true
     storage: true
     subresources: {}
@@ -525,6 +530,55 @@ spec:
                           x-kubernetes-validations:
                           - message: must be an IP address such as 192.0.2.1
                             rule: isIP(self)
+                        nodeSelector:
+                          description: |-
+                            NodeSelector selects the nodes that allocate from the range, such as those of a rack; {} selects all. Without it, a
+                            node of a Flat pool whose parent interface has an address in some subnets of the pool takes only the ranges of these.
+                            Other nodes take all ranges that have no selector.
+                          properties:
+                            matchExpressions:
+                              description: matchExpressions is a list of label selector
+                                requirements. The requirements are ANDed.
+                              items:
+                                description: |-
+                                  A label selector requirement is a selector that contains values, a key, and an operator that
+                                  relates the key and values.
+                                properties:
+                                  key:
+                                    description: key is the label key that the selector
+                                      applies to.
+                                    type: string
+                                  operator:
+                                    description: |-
+                                      operator represents a key's relationship to a set of values.
+                                      Valid operators are In, NotIn, Exists and DoesNotExist.
+                                    type: string
+                                  values:
+                                    description: |-
+                                      values is an array of string values. If the operator is In or NotIn,
+                                      the values array must be non-empty. If the operator is Exists or DoesNotExist,
+                                      the values array must be empty. This array is replaced during a strategic
+                                      merge patch.
+                                    items:
+                                      type: string
+                                    type: array
+                                    x-kubernetes-list-type: atomic
+                                required:
+                                - key
+                                - operator
+                                type: object
+                              type: array
+                              x-kubernetes-list-type: atomic
+                            matchLabels:
+                              additionalProperties:
+                                type: string
+                              description: |-
+                                matchLabels is a map of {key,value} pairs. A single {key,value} in the matchLabels
+                                map is equivalent to an element of matchExpressions, whose key field is "key", the
+                                operator is "In", and the values array contains only "value". The requirements are ANDed.
+                              type: object
+                          type: object
+                          x-kubernetes-map-type: atomic
                         start:
                           description: Start is the first address to allocate. The
                             default is the first of the subnet.
@@ -540,6 +594,14 @@ spec:
                           x-kubernetes-validations:
                           - message: must be a prefix without host bits, such as 192.0.2.0/24
                             rule: isCIDR(self) && cidr(self) == cidr(self).masked()
+                        vlan:
+                          description: |-
+                            VLAN on the parent that containers with an address of the range are attached to. All ranges of a node, of both
+                            families, need the same one.
+                          format: int32
+                          maximum: 4094
+                          minimum: 1
+                          type: integer
                       required:
                       - subnet
                       type: object
@@ -609,6 +671,55 @@ spec:
                           x-kubernetes-validations:
                           - message: must be an IP address such as 192.0.2.1
                             rule: isIP(self)
+                        nodeSelector:
+                          description: |-
+                            NodeSelector selects the nodes that allocate from the range, such as those of a rack; {} selects all. Without it, a
+                            node of a Flat pool whose parent interface has an address in some subnets of the pool takes only the ranges of these.
+                            Other nodes take all ranges that have no selector.
+                          properties:
+                            matchExpressions:
+                              description: matchExpressions is a list of label selector
+                                requirements. The requirements are ANDed.
+                              items:
+                                description: |-
+                                  A label selector requirement is a selector that contains values, a key, and an operator that
+                                  relates the key and values.
+                                properties:
+                                  key:
+                                    description: key is the label key that the selector
+                                      applies to.
+                                    type: string
+                                  operator:
+                                    description: |-
+                                      operator represents a key's relationship to a set of values.
+                                      Valid operators are In, NotIn, Exists and DoesNotExist.
+                                    type: string
+                                  values:
+                                    description: |-
+                                      values is an array of string values. If the operator is In or NotIn,
+                                      the values array must be non-empty. If the operator is Exists or DoesNotExist,
+                                      the values array must be empty. This array is replaced during a strategic
+                                      merge patch.
+                                    items:
+                                      type: string
+                                    type: array
+                                    x-kubernetes-list-type: atomic
+                                required:
+                                - key
+                                - operator
+                                type: object
+                              type: array
+                              x-kubernetes-list-type: atomic
+                            matchLabels:
+                              additionalProperties:
+                                type: string
+                              description: |-
+                                matchLabels is a map of {key,value} pairs. A single {key,value} in the matchLabels
+                                map is equivalent to an element of matchExpressions, whose key field is "key", the
+                                operator is "In", and the values array contains only "value". The requirements are ANDed.
+                              type: object
+                          type: object
+                          x-kubernetes-map-type: atomic
                         start:
                           description: Start is the first address to allocate. The
                             default is the first of the subnet.
@@ -624,6 +735,14 @@ spec:
                           x-kubernetes-validations:
                           - message: must be a prefix without host bits, such as 192.0.2.0/24
                             rule: isCIDR(self) && cidr(self) == cidr(self).masked()
+                        vlan:
+                          description: |-
+                            VLAN on the parent that containers with an address of the range are attached to. All ranges of a node, of both
+                            families, need the same one.
+                          format: int32
+                          maximum: 4094
+                          minimum: 1
+                          type: integer
                       required:
                       - subnet
                       type: object
@@ -726,6 +845,13 @@ spec:
               quota:
                 description: Quota limits how many addresses of the pool are taken.
                 properties:
+                  perNamespace:
+                    description: |-
+                      PerNamespace is how many addresses of both families the running pods of one namespace may have, on all nodes
+                      together. Pods that start on different nodes at the same moment may exceed it. It needs a Flat pool without blockSize.
+                    format: int32
+                    minimum: 1
+                    type: integer
                   total:
                     description: |-
                       Total is how many addresses of both families the nodes may hold. Whole blocks count: with 256, a Routed IPv4 pool
@@ -857,6 +983,26 @@ spec:
             - fieldPath: .stickyFor
               message: needs sticky
               rule: '!has(self.stickyFor) || has(self.sticky)'
+            - fieldPath: .ipv4.ranges
+              message: the containers of a Routed pool are in no VLAN of their own;
+                remove vlan
+              rule: self.mode != 'Routed' || !has(self.ipv4) || self.ipv4.ranges.all(r,
+                !has(r.vlan))
+            - fieldPath: .ipv6.ranges
+              message: the containers of a Routed pool are in no VLAN of their own;
+                remove vlan
+              rule: self.mode != 'Routed' || !has(self.ipv6) || self.ipv6.ranges.all(r,
+                !has(r.vlan))
+            - fieldPath: .quota.perNamespace
+              message: the cluster knows the pod of each address only in a Flat pool
+                without blockSize; limit the pods by a ResourceQuota instead
+              rule: '!self.?quota.?perNamespace.hasValue() || self.mode == ''Flat''
+                && self.?blockSize.?ipv4.orValue(32) == 32 && self.?blockSize.?ipv6.orValue(128)
+                == 128'
+            - fieldPath: .quota.perNamespace
+              message: 'must be at least 2: a pod gets an address of each family'
+              rule: '!has(self.ipv4) || !has(self.ipv6) || self.?quota.?perNamespace.orValue(2)
+                >= 2'
           status:
             description: IPPoolStatus is written by the controller.
             properties:
@@ -1377,6 +1523,54 @@ spec:
                     type: object
                 type: object
                 x-kubernetes-map-type: atomic
+              nodeSelector:
+                description: |-
+                  NodeSelector selects the nodes on which containers may be attached. Without it, all are selected. Containers that run
+                  on another node stay attached.
+                properties:
+                  matchExpressions:
+                    description: matchExpressions is a list of label selector requirements.
+                      The requirements are ANDed.
+                    items:
+                      description: |-
+                        A label selector requirement is a selector that contains values, a key, and an operator that
+                        relates the key and values.
+                      properties:
+                        key:
+                          description: key is the label key that the selector applies
+                            to.
+                          type: string
+                        operator:
+                          description: |-
+                            operator represents a key's relationship to a set of values.
+                            Valid operators are In, NotIn, Exists and DoesNotExist.
+                          type: string
+                        values:
+                          description: |-
+                            values is an array of string values. If the operator is In or NotIn,
+                            the values array must be non-empty. If the operator is Exists or DoesNotExist,
+                            the values array must be empty. This array is replaced during a strategic
+                            merge patch.
+                          items:
+                            type: string
+                          type: array
+                          x-kubernetes-list-type: atomic
+                      required:
+                      - key
+                      - operator
+                      type: object
+                    type: array
+                    x-kubernetes-list-type: atomic
+                  matchLabels:
+                    additionalProperties:
+                      type: string
+                    description: |-
+                      matchLabels is a map of {key,value} pairs. A single {key,value} in the matchLabels
+                      map is equivalent to an element of matchExpressions, whose key field is "key", the
+                      operator is "In", and the values array contains only "value". The requirements are ANDed.
+                    type: object
+                type: object
+                x-kubernetes-map-type: atomic
               segment:
                 description: Segment has the settings of that type.
                 properties:
@@ -1815,13 +2009,18 @@ spec:
             description: NodeStateStatus is written by the agent of the node.
             properties:
               networks:
-                description: Networks says for each network that selects the node
-                  whether a pod would start on it.
+                description: Networks says for each network whether a pod would start
+                  on the node.
                 items:
                   description: NodeNetwork is the state of a network on one node.
                   properties:
+                    excluded:
+                      description: Excluded is true if the nodeSelector of the network
+                        does not select this node.
+                      type: boolean
                     message:
-                      description: Message says why not, and what to do.
+                      description: Message says why no pod would start, and what to
+                        do.
                       type: string
                     name:
                       description: Name of the Network.

@@ -13,6 +13,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
+	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/datastore"
 )
 
@@ -89,7 +90,7 @@ func block(pool string, i int, node string) datastore.Object {
 // owned is the object of a block that an owner uses on node-2.
 func owned(pool string, i int, owner string) datastore.Object {
 	o := block(pool, i, "node-2")
-	o.Spec = fmt.Appendf(o.Spec[:len(o.Spec)-1], `,"owner":%q}`, owner)
+	o.Spec = fmt.Appendf(o.Spec[:len(o.Spec)-1], `,"owner":%q,"namespace":%q}`, owner, ipam.NamespaceOf(owner))
 	return o
 }
 
@@ -285,6 +286,8 @@ func lists(ctx context.Context, t *testing.T, db Database) {
 		{Owner: "default/web"}:              {block(poolA, 4, ""), block(poolB, 4, "")},
 		{Pool: poolA, Owner: "default/web"}: {block(poolA, 4, "")},
 		{Pool: poolA, Owner: "default/db"}:  {block(poolA, 5, "")},
+		{Namespace: "default"}:              {block(poolA, 4, ""), block(poolA, 5, ""), block(poolB, 4, "")},
+		{Namespace: "def"}:                  {},
 		{Owner: "default"}:                  {},
 		{Node: "node-1"}:                    {block(poolA, 1, ""), block(poolA, 3, ""), block(poolB, 1, "")},
 		{Pool: poolA, Node: "node-1"}:       {block(poolA, 1, ""), block(poolA, 3, "")},

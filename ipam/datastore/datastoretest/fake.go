@@ -107,7 +107,8 @@ func (b *Fake) List(ctx context.Context, kind datastore.Kind, s datastore.Select
 func matches(kind datastore.Kind, s datastore.Selector, o stored) bool {
 	has := o.index
 	return o.Kind == kind && (s.Name == "" || s.Name == o.Name) &&
-		(s.Pool == "" || s.Pool == has.Pool) && (s.Node == "" || s.Node == has.Node) && (s.Owner == "" || s.Owner == has.Owner)
+		(s.Pool == "" || s.Pool == has.Pool) && (s.Node == "" || s.Node == has.Node) && (s.Owner == "" || s.Owner == has.Owner) &&
+		(s.Namespace == "" || s.Namespace == has.Namespace)
 }
 
 // Create implements datastore.Backend.

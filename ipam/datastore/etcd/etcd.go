@@ -3,7 +3,7 @@
 //	/underlay/<resource>/<name>                   an object, such as ippools/lan, in JSON as kubectl prints it
 //	/underlay/pool-block/<pool UID>/...           a copy of each block, to list the blocks of a pool
 //	/underlay/node-block/<node>/<pool UID>/...    the same for the blocks of a node
-//	/underlay/owner-block/<owner>/<pool UID>/...  and for those of an owner
+//	/underlay/owner-block/<owner>/<pool UID>/...  and for those of an owner, or of a namespace
 //	/underlay/session/<name>                      the holder of a session, with a lease
 //
 // etcd compacts its history itself, if --auto-compaction-retention is set.
@@ -207,6 +207,8 @@ func keyRange(kind datastore.Kind, s datastore.Selector) (from, end string) {
 		from = root + "node-block/" + string(s.Node) + "/" + pool
 	case s.Owner != "":
 		from = root + "owner-block/" + url.PathEscape(s.Owner) + "/" + pool // it has a slash
+	case s.Namespace != "":
+		from = root + "owner-block/" + url.PathEscape(s.Namespace+"/")
 	case s.Pool != "":
 		from = root + "pool-block/" + pool
 	default:

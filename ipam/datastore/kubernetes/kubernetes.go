@@ -125,7 +125,7 @@ func path(kind datastore.Kind) string {
 
 // fieldSelector converts a selector. The resource definition of IPBlock makes its fields selectable.
 func fieldSelector(s datastore.Selector) string {
-	set := fields.Set{"metadata.name": s.Name, "spec.poolUID": s.Pool, "spec.node": string(s.Node), "spec.owner": s.Owner}
+	set := fields.Set{"metadata.name": s.Name, "spec.poolUID": s.Pool, "spec.node": string(s.Node), "spec.owner": s.Owner, "spec.namespace": s.Namespace}
 	maps.DeleteFunc(set, func(_, value string) bool { return value == "" })
 	return set.AsSelector().String()
 }

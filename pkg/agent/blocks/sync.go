@@ -38,7 +38,7 @@ func (t *Task) setPools(ctx context.Context, now *state.Snapshot) error {
 	all := now.Cluster.Pools
 	reasons, pools := datastore.CheckPools(all), make(map[string]block.Pool)
 	for _, p := range all {
-		loaded, err := p.IPAM()
+		loaded, err := t.onNode(p, now)
 		if reasons[p.Name].Reason != "" || err != nil {
 			continue
 		}
@@ -47,8 +47,8 @@ func (t *Task) setPools(ctx context.Context, now *state.Snapshot) error {
 			t.noClaimsBefore[p.UID] = time.Now().Add(replacedDelay)
 		}
 		t.known[p.Name] = p.UID
-		pools[p.UID] = block.Pool{Pool: loaded, Quota: p.Spec.Quota.Total, ClusterFree: uint64(p.Status.Free), Nodes: int(p.Status.Nodes),
-			NoClaimsBefore: t.noClaimsBefore[p.UID]}
+		free, nodes := usageOf(loaded, p.Status)
+		pools[p.UID] = block.Pool{Pool: loaded, Quota: p.Spec.Quota.Total, ClusterFree: free, Nodes: nodes, NoClaimsBefore: t.noClaimsBefore[p.UID]}
 	}
 	use, err := t.keepInvalid(ctx, now.Cluster.Invalid, use, pools)
 	if err != nil {

@@ -62,6 +62,9 @@ type Config struct {
 	Log       *slog.Logger
 	// Hostname is a label of the node for people.
 	Hostname string
+	// ByAddress: the addresses of the host choose among the ranges of a pool. Without it, the task does not watch the host, as
+	// where many nodes share one process.
+	ByAddress bool
 	// Notify is called for each event of a block; for a Conflict once.
 	Notify func(block.EventType, datastore.BlockSpec)
 	// Registry takes the metrics; nil for none.
@@ -90,6 +93,8 @@ type Task struct {
 	// known are the UIDs of the last pools by name, and noClaimsBefore is for block.Pool, by UID. Only setPools uses them.
 	known          map[string]string
 	noClaimsBefore map[string]time.Time
+	// onLink has ipam.Pool.OnLink by the UID of the pool. Only setPools uses it.
+	onLink map[string][]netip.Prefix
 	// session of this node, which connect opens.
 	session datastore.Session
 
@@ -117,7 +122,7 @@ func New(c Config) (*Task, error) {
 	t := &Task{
 		Config: c, Client: datastore.Client{Backend: c.Backend}, file: &stateFile{path: c.StateFile, errs: event.ErrorLog{Log: c.Log}},
 		synced: event.NewTrigger(), wake: func() {}, metrics: newMetrics(c.Registry), err: errConnecting, errSince: time.Now(),
-		known: make(map[string]string), noClaimsBefore: make(map[string]time.Time),
+		known: make(map[string]string), noClaimsBefore: make(map[string]time.Time), onLink: make(map[string][]netip.Prefix),
 		node: datastore.NodeSpec{Hostname: c.Hostname}, conflicts: make(map[string]conflict),
 		claimErrs: event.ErrorLog{Log: c.Log},
 	}
@@ -139,7 +144,7 @@ func New(c Config) (*Task, error) {
 		c.Log.Warn("node.json cannot be read: this node takes its blocks as if the datastore had been restored", "err", err)
 	}
 	for _, p := range t.file.want.Pools {
-		t.known[p.Name] = p.UID
+		t.known[p.Name], t.onLink[p.UID] = p.UID, p.OnLink
 	}
 	t.manager, err = block.New(block.Config{Ledger: c.Ledger, Datastore: t.Client, Node: c.Node, Pools: t.Pools, Store: t.file, Notify: t.notify,
 		Cached: func() ([]datastore.Block, bool) { own := t.cluster().OwnBlocks; return own, own != nil }})
@@ -148,15 +153,25 @@ func New(c Config) (*Task, error) {
 
 // Schedule implements state.Task.
 func (t *Task) Schedule() state.Schedule {
-	return state.Schedule{Name: "blocks", Failure: "cannot write the cluster pools to the ledger", MinInterval: 5 * time.Millisecond,
-		On: state.Pools | state.Nodes | state.OwnBlocks | state.OwnState | state.LedgerBlocks | state.RoutingResult | state.SegmentsResult}
+	s := state.Schedule{Name: "blocks", Failure: "cannot write the cluster pools to the ledger", MinInterval: 5 * time.Millisecond,
+		On: state.Pools | state.Nodes | state.OwnBlocks | state.OwnState | state.LedgerBlocks | state.RoutingResult | state.SegmentsResult | rangeInputs}
+	if !t.ByAddress {
+		s.On &^= state.Interfaces
+	}
+	return s
 }
 
 // Sync implements state.Task. It gives the ledger the pools. The goroutine of the session does the rest, since that ends
 // with the session.
 func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status, err error) {
-	if now.Cluster.Synced && now.Changed.Has(state.Pools) || t.written.ledger != now.Ledger.ID && t.Pools() != nil {
-		err = t.setPools(ctx, now)
+	_, hasLabels := now.Labels()
+	if now.Cluster.Synced && hasLabels && now.Changed.Has(rangeInputs) || t.written.ledger != now.Ledger.ID && t.Pools() != nil {
+		if err = t.setPools(ctx, now); err == nil {
+			out.Ranges = &state.Ranges{Pools: make(map[string]ipam.Pool)}
+			for _, p := range t.written.pools {
+				out.Ranges.Pools[p.Name] = p
+			}
+		}
 	}
 	t.mu.Lock()
 	if now.Routing != nil && now.Routing.Addresses != nil {
@@ -383,6 +398,23 @@ func (t *Task) claim(ctx context.Context, q client.Claim) error {
 		return &block.RetryError{Err: fmt.Errorf("pool %q: %w", q.Pool, err)}
 	}
 	return &block.RetryError{Err: fmt.Errorf("pool %q is not known to this node yet", q.Pool)}
+}
+
+// Count implements server.Counter.
+func (t *Task) Count(ctx context.Context, q client.Count) (n int, err error) {
+	if t.isAway() {
+		return 0, fmt.Errorf("not connected to the datastore: %w", t.Err())
+	}
+	all, err := t.Client.Blocks(ctx, datastore.Selector{Namespace: q.Namespace})
+	if invalid := (*datastore.InvalidObject)(nil); errors.As(err, &invalid) {
+		err = nil
+	}
+	for _, b := range all {
+		if b.PoolName == q.Pool && b.InUse && b.Node != t.Node {
+			n++
+		}
+	}
+	return n, err
 }
 
 // checkRequested refuses addresses of nodes, if the pool has no tenant, and addresses in the ranges of other pools, which another node may

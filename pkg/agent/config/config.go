@@ -13,6 +13,8 @@ import (
 	"regexp"
 	"strings"
 
+	"k8s.io/apimachinery/pkg/util/validation"
+
 	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/datastore"
 )
@@ -25,6 +27,8 @@ type Config struct {
 	// Node is the ID of this node, and Hostname its label for people.
 	Node     datastore.NodeID
 	Hostname string
+	// Labels of a host outside Kubernetes, for node selectors. They include kubernetes.io/hostname.
+	Labels map[string]string
 	// RunDir and DataDir are ipam.RunDir and ipam.DataDir; the file has no keys for them.
 	RunDir, DataDir string
 	// APIGroup may use the API beside root; "" is none. APIListen is an address with a port where it is served over TLS; "" is none.
@@ -56,6 +60,7 @@ type Config struct {
 // document is underlayd.json.
 type document struct {
 	Node            string                     `json:"node"`
+	Labels          map[string]string          `json:"labels"`
 	API             json.RawMessage            `json:"api"`
 	MetricsListen   string                     `json:"metricsListen"`
 	Datastore       json.RawMessage            `json:"datastore"`
@@ -109,6 +114,9 @@ func load(text []byte, dir string) (c Config, err error) {
 	if c.AcceptForwarded && c.Datastore == nil {
 		return c, ipam.FieldErrorf("acceptForwarded", "needs datastore; without one, put the plugin firewall after hostgw in the network configuration")
 	}
+	if err := c.setLabels(d.Labels); err != nil {
+		return c, err
+	}
 	if c.Interfaces, err = loadInterfaces(d.Interfaces); err != nil {
 		return c, err
 	}
@@ -120,6 +128,24 @@ func load(text []byte, dir string) (c Config, err error) {
 	}
 	err = c.setNode(d.Node)
 	return c, err
+}
+
+// setLabels sets the configured labels, and the hostname in lower case, as the kubelet does.
+func (c *Config) setLabels(configured map[string]string) error {
+	if c.Datastore == nil || c.Datastore.Kubernetes != nil {
+		if len(configured) > 0 {
+			return ipam.FieldErrorf("labels", "needs etcd as datastore; on Kubernetes, label the Node")
+		}
+		return nil
+	}
+	c.Labels = map[string]string{"kubernetes.io/hostname": strings.ToLower(c.Hostname)}
+	for key, value := range configured {
+		if faults := append(validation.IsQualifiedName(key), validation.IsValidLabelValue(value)...); len(faults) > 0 {
+			return ipam.FieldErrorf("labels."+key, "%s", faults[0])
+		}
+		c.Labels[key] = value
+	}
+	return nil
 }
 
 // setNode sets the ID: the configured one; else the hostname without a datastore, the name of the Node on Kubernetes, or the ID of the

@@ -36,6 +36,9 @@ func TestLoad(t *testing.T) {
 	with := func(change func(*Config)) Config {
 		c := Config{Node: "n1", Hostname: host, RunDir: ipam.DefaultRunDir, DataDir: ipam.DefaultDataDir, Dir: "/conf", Interfaces: map[string]Interface{}}
 		change(&c)
+		if c.Datastore != nil && c.Datastore.Kubernetes == nil && c.Labels == nil {
+			c.Labels = map[string]string{"kubernetes.io/hostname": strings.ToLower(host)}
+		}
 		return c
 	}
 	tests := []struct {
@@ -103,6 +106,8 @@ func TestLoadErrors(t *testing.T) {
 		{`{"runDir":"/r"}`, "runDir: unknown key"},
 		{`{"node":"a/b"}`, "node: "},
 		{`{"acceptForwarded":true}`, "acceptForwarded: needs datastore"},
+		{`{"labels":{"rack":"1"}}`, "labels: needs etcd"},
+		{`{"labels":{"rack":"a b"},"datastore":{"etcd":{"endpoints":["http://192.0.2.1:2379"]}}}`, "labels.rack: a valid label must"},
 		{`{"networks":["pods"]}`, "networks: unknown key"},
 		{`{"containerd":"c.sock"}`, `containerd: "c.sock" is not an absolute path`},
 		{`{"api":{"listen":"192.0.2.1:9141"}}`, `api.listen: needs "tls" beside it`},

@@ -20,12 +20,13 @@ type Task struct{ Ledger *ledger.Ledger }
 // Schedule implements state.Task.
 func (t Task) Schedule() state.Schedule {
 	return state.Schedule{Name: "networks", Failure: "plugins do not learn which networks are ready",
-		On: state.NetworkStates | state.Pools | state.Networks | state.RoutingResult | state.FirewallResult}
+		On: state.NetworkStates | state.Pools | state.Networks | state.NodeResult | state.RoutingResult | state.FirewallResult}
 }
 
 // Sync implements state.Task. What the last agent has written stays until routes and rules have been written once.
 func (t Task) Sync(ctx context.Context, now *state.Snapshot) (state.Status, error) {
-	if now.Routing == nil || now.Routing.Networks == nil || now.Firewall == nil || now.Firewall.Masquerade == nil {
+	_, hasLabels := now.Labels()
+	if !hasLabels || now.Routing == nil || now.Routing.Networks == nil || now.Firewall == nil || now.Firewall.Masquerade == nil {
 		return state.Status{Pending: true}, nil
 	}
 	want := statesOf(now)
@@ -53,11 +54,15 @@ func statesOf(now *state.Snapshot) map[string]ipam.NetworkState {
 		}
 	}
 	problems := datastore.CheckNetworks(now.Cluster.Networks, now.Cluster.Pools)
+	labels, _ := now.Labels()
 	for _, n := range now.Cluster.Networks {
+		s := out[n.Name]
 		if !n.IsRouted() {
 			reason := problems[n.Name].Message
-			out[n.Name] = ipam.NetworkState{Tenant: n.Tenant(), VNI: n.VNI(), Port: n.Port(), Ready: reason == "", Reason: reason}
+			s = ipam.NetworkState{Tenant: n.Tenant(), VNI: n.VNI(), Port: n.Port(), Ready: reason == "", Reason: reason}
 		}
+		s.Excluded = !n.SelectsNode(labels)
+		out[n.Name] = s
 	}
 	return out
 }

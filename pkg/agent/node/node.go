@@ -1,5 +1,6 @@
 // Package node is the agent's task for its Node in Kubernetes. It tells other tasks the labels and addresses of the Node.
-// Once pods get their networks, it removes what keeps them off the Node.
+// Once pods get their networks, it removes what keeps them off the Node. It advertises an extended resource for each
+// network that works here.
 package node
 
 import (
@@ -32,7 +33,7 @@ type Task struct {
 
 // Schedule implements state.Task.
 func (t *Task) Schedule() state.Schedule {
-	return state.Schedule{Name: "node", Failure: "cannot let pods start on the Node", On: state.CNIConfResult}
+	return state.Schedule{Name: "node", Failure: "cannot let pods start on the Node", On: state.CNIConfResult | state.ReadinessResult}
 }
 
 // Start implements state.Starter.
@@ -48,11 +49,14 @@ func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status,
 	} else if t.ThisNode.HasSynced() && t.thisNode() == nil {
 		out.Node = &state.Node{}
 	}
-	if now.CNIConf == nil || !now.CNIConf.Written {
-		return out, nil
+	if err = t.advertise(ctx, now.Readiness); err != nil {
+		err = fmt.Errorf("advertise the resources of networks: %w", err)
 	}
-	if err = t.removeStartupTaint(ctx); err != nil {
-		err = fmt.Errorf("remove the taint %s: %w", startupTaint, err)
+	if now.CNIConf == nil || !now.CNIConf.Written {
+		return out, err
+	}
+	if taintErr := t.removeStartupTaint(ctx); taintErr != nil {
+		err = errors.Join(err, fmt.Errorf("remove the taint %s: %w", startupTaint, taintErr))
 	}
 	if !t.Primary {
 		return out, err

@@ -14,6 +14,7 @@ import (
 	"github.com/underlay-cni/underlay/ipam/client"
 	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/pkg/agent/kube"
+	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
 )
 
@@ -59,9 +60,19 @@ func (r *Resolver) choosePool(ctx context.Context, pod metav1.Object, own string
 		if !datastore.Selects(pools[i].Spec.NamespaceSelector, o.GetLabels()) {
 			return c, fmt.Errorf("annotation %s of %s: pool %q is not allowed in the namespace; select it by spec.namespaceSelector of the IPPool", poolAnnotation, by, chosen)
 		}
+		if err := checkRack(r.State.Snapshot().Ranges, chosen, own); err != nil {
+			return c, fmt.Errorf("annotation %s of %s: %w", poolAnnotation, by, err)
+		}
 		return client.Choice{Pool: chosen, Network: network}, nil
 	}
 	if isDefault && errors.As(err, new(mismatchError)) { // the namespace also has pods without the network that the pool is for
+		if !slices.ContainsFunc(networks, func(n datastore.Network) bool {
+			_, err := checkChoice(chosen, n.Pool(), pools, networks)
+			return err == nil
+		}) {
+			about := kube.Reference{APIVersion: kube.PodResource.Version, Kind: "Pod", Namespace: namespace, Name: pod.GetName(), UID: pod.GetUID()}
+			go r.Warn(context.WithoutCancel(ctx), about, "PoolIgnored", fmt.Sprintf("annotation %s of %s fits no network: %v", poolAnnotation, by, err))
+		}
 		return c, nil
 	}
 	others, otherErr := r.poolsOf(ctx, pod, networks)
@@ -148,6 +159,27 @@ func (r *Resolver) poolsOf(ctx context.Context, pod metav1.Object, networks []da
 		}
 	}
 	return pools, nil
+}
+
+// checkRack returns an error if the flat pool chosen would give a pod on this node an address that does not work where those
+// of the pool own do: it has only the subnets of other racks, or another VLAN. ranges may be nil.
+func checkRack(ranges *state.Ranges, chosen, own string) error {
+	if ranges == nil {
+		return nil
+	}
+	c, o := ranges.Pools[chosen], ranges.Pools[own]
+	if c.Routed || c.RangeSets == nil {
+		return nil // the ADD reports a pool without a range for this node
+	}
+	for _, s := range c.Subnets() {
+		if !slices.Contains(o.Subnets(), s) {
+			return fmt.Errorf("pool %q is on subnet %s, which pool %q of the network does not have on this node; give their ranges the same nodeSelector", chosen, s, own)
+		}
+	}
+	if c.VLAN != o.VLAN {
+		return fmt.Errorf("pool %q has vlan %d on this node, and pool %q of the network has %d; give their ranges the same", chosen, c.VLAN, own, o.VLAN)
+	}
+	return nil
 }
 
 // mismatchError says why a pool is for other networks.

@@ -8,9 +8,11 @@ import (
 
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
+	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/ipam/datastore/datastoretest"
 	"github.com/underlay-cni/underlay/pkg/agent/kube/kubetest"
+	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/agent/state/statetest"
 )
 
@@ -48,6 +50,30 @@ func TestCheckChoice(t *testing.T) {
 		}
 		if got != tt.want {
 			t.Errorf("%s instead of %s: %s, want %s", tt.chosen, tt.own, got, tt.want)
+		}
+	}
+}
+
+// TestCheckRack: a chosen pool has to be on the subnets and in the VLAN that the network has on this node.
+func TestCheckRack(t *testing.T) {
+	t.Parallel()
+	const rack1, rack2 = "{subnet: 192.0.2.0/24, vlan: 10, nodeSelector: {matchLabels: {rack: a}}}", "{subnet: 198.51.100.0/24, vlan: 20, nodeSelector: {matchLabels: {rack: b}}}"
+	for chosen, want := range map[string]string{
+		rack1 + "," + rack2:                   "",
+		rack2:                                 "",
+		"{subnet: 198.51.100.0/24, vlan: 20}": "does not have on this node",
+		"{subnet: 192.0.2.0/24}":              `pool "chosen" has vlan 0 on this node`,
+	} {
+		ranges := &state.Ranges{Pools: make(map[string]ipam.Pool)}
+		for name, text := range map[string]string{"own": rack1 + "," + rack2, "chosen": chosen} {
+			p, err := datastoretest.Pool(name, "ipv4: {ranges: ["+text+"]}").OnNode(map[string]string{"rack": "a"}, nil)
+			if err != nil {
+				t.Fatal(err)
+			}
+			ranges.Pools[name] = p
+		}
+		if err := checkRack(ranges, "chosen", "own"); (err == nil) != (want == "") || !strings.Contains(fmt.Sprint(err), want) {
+			t.Errorf("%s: %v, want %q", chosen, err, want)
 		}
 	}
 }

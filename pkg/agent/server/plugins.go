@@ -37,6 +37,12 @@ type Claimer interface {
 	Claim(ctx context.Context, q client.Claim) error
 }
 
+// Counter counts the addresses of a namespace.
+type Counter interface {
+	// Count returns how many addresses of a pool the pods of a namespace use on other nodes.
+	Count(ctx context.Context, q client.Count) (int, error)
+}
+
 // Pods knows what the pods of Kubernetes ask for; see podnetworks.Resolver. pod is namespace/name, and uid may be "".
 type Pods interface {
 	// ChoosePool returns the pool from which a pod gets its address. own is the pool of the network.
@@ -53,8 +59,9 @@ type Plugins struct {
 	RunDir string
 	State  *state.Store
 	Log    *slog.Logger
-	// Claimer is nil for an agent without a datastore, and Pods outside Kubernetes.
+	// Claimer and Counter are nil for an agent without a datastore, and Pods outside Kubernetes.
 	Claimer Claimer
+	Counter Counter
 	Pods    Pods
 }
 
@@ -134,6 +141,10 @@ func (s Plugins) handle(ctx context.Context, q client.Request) (r client.Respons
 		err = ipam.FieldErrorf("ipam.pool", `%q: the agent of this node has no datastore; set "datastore" in underlayd.json`, q.Claim.Pool)
 	case q.Claim != nil:
 		err = s.Claimer.Claim(ctx, *q.Claim)
+	case q.Count != nil && s.Counter == nil:
+		err = errors.New("the agent of this node has no datastore")
+	case q.Count != nil:
+		r.Count, err = s.Counter.Count(ctx, *q.Count)
 	case q.ChoosePool != nil && s.Pods == nil:
 		err = ipam.FieldErrorf("ipam.poolAnnotation", "the datastore of the agent is not Kubernetes; remove the key")
 	case q.ChoosePool != nil:

@@ -6,6 +6,7 @@ import (
 	"iter"
 	"maps"
 	"reflect"
+	"slices"
 	"sync"
 	"time"
 
@@ -32,6 +33,34 @@ func (h Host) LinkByIndex(index int) (l rtnl.Link, ok bool) { return found(h.byI
 
 // LinkByName returns any link of the host, without its addresses. It does not know alternative names.
 func (h Host) LinkByName(name string) (l rtnl.Link, ok bool) { return found(h.byName[name]) }
+
+// FindLink returns the link with a name or an alternative name, with its addresses.
+func (h Host) FindLink(name string) (l rtnl.Link, ok bool) {
+	if l, ok := h.LinkByName(name); ok {
+		return h.withAddresses(l), true
+	}
+	return h.find(func(l *rtnl.Link) bool { return slices.Contains(l.AltNames, name) })
+}
+
+// FindVLAN returns the sub-interface of a parent for a VLAN ID, whatever its name, with its addresses.
+func (h Host) FindVLAN(parent rtnl.Link, id int) (l rtnl.Link, ok bool) {
+	return h.find(func(l *rtnl.Link) bool { return l.Kind == "vlan" && l.VLAN == id && l.IsOn(parent) })
+}
+
+func (h Host) find(is func(*rtnl.Link) bool) (l rtnl.Link, ok bool) {
+	for _, l := range h.byIndex {
+		if is(l) {
+			return h.withAddresses(*l), true
+		}
+	}
+	return l, false
+}
+
+func (h Host) withAddresses(l rtnl.Link) rtnl.Link {
+	known, _ := h.Link(l.Name)
+	l.Addrs = known.Addrs
+	return l
+}
 
 // HostEnd returns the host end of an attachment's veth pair.
 func (h Host) HostEnd(a ipam.AttachmentID) (l rtnl.Link, ok bool) {

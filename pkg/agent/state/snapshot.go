@@ -20,6 +20,7 @@ import (
 	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/pkg/agent/api"
 	"github.com/underlay-cni/underlay/pkg/agent/config"
+	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
 )
 
 // Snapshot is what the agent knows at one moment. Nobody may modify it, or what it refers to.
@@ -36,6 +37,18 @@ type Snapshot struct {
 	// of the tasks. Their changes cause no Sync.
 	Pending  []string
 	Problems []api.Problem
+
+	// labels and kubernetes are those of Config.
+	labels     map[string]string
+	kubernetes bool
+}
+
+// Labels returns the labels of this node, which change with NodeResult. known is false until the Node was read.
+func (s *Snapshot) Labels() (labels map[string]string, known bool) {
+	if s.Node != nil {
+		return s.Node.Labels, true
+	}
+	return s.labels, !s.kubernetes
 }
 
 // Part is a set of parts of a Snapshot.
@@ -64,6 +77,8 @@ const (
 	Sources       // Cluster.VXLANSources
 
 	MembershipResult
+	RangesResult
+	ReadinessResult
 	NodeResult
 	BGPResult
 	RoutingResult
@@ -92,6 +107,8 @@ func (p Part) Has(some Part) bool { return p&some != 0 }
 // this agent has no such task. A task that returns nil leaves its last result in place.
 type Results struct {
 	Membership *Membership
+	Ranges     *Ranges
+	Readiness  *Readiness
 	Node       *Node
 	BGP        *BGP
 	Routing    *Routing
@@ -104,6 +121,8 @@ type Results struct {
 // merge takes the results that a task has returned, and returns those that have changed.
 func (r *Results) merge(from Results) Part {
 	return take(&r.Membership, from.Membership, MembershipResult) |
+		take(&r.Ranges, from.Ranges, RangesResult) |
+		take(&r.Readiness, from.Readiness, ReadinessResult) |
 		take(&r.Node, from.Node, NodeResult) |
 		take(&r.BGP, from.BGP, BGPResult) |
 		take(&r.Routing, from.Routing, RoutingResult) |
@@ -127,6 +146,18 @@ type Membership struct {
 	// Conflicts are the records of other nodes' blocks whose addresses containers of this node have used at the last
 	// sync of their pool, by name.
 	Conflicts []datastore.BlockSpec
+}
+
+// Ranges is the second result of package blocks.
+type Ranges struct {
+	// Pools has the cluster pools that the ledger has, by name, each with the ranges of this node.
+	Pools map[string]ipam.Pool
+}
+
+// Readiness is the result of package readiness.
+type Readiness struct {
+	// Networks says for each network whether a pod would start on this node, in the order of their names.
+	Networks []v1alpha1.NodeNetwork
 }
 
 // Node is the result of package node: the Node of this agent in Kubernetes.

@@ -26,6 +26,9 @@ type Config struct {
 	// Cache of the datastore, which the Store runs, and the ID of this node there. Cache is nil without a datastore.
 	Cache *datastore.Cache
 	Node  datastore.NodeID
+	// Labels of this node. With Kubernetes, they are those of Results.Node instead.
+	Labels     map[string]string
+	Kubernetes bool
 	// Netns is the network namespace of the host, and has to stay open; nil means that of the process.
 	Netns *netns.NS
 	// Reaches are the addresses for Host.Reach.
@@ -50,7 +53,8 @@ type Store struct {
 // New returns a Store with an empty snapshot.
 func New(c Config) *Store {
 	s := &Store{conf: c, ledgerChanged: event.NewTrigger(), segmentsChanged: event.NewTrigger(),
-		readingLedger: make(chan struct{}, 1), now: &Snapshot{Cluster: Cluster{Configured: c.Cache != nil}}, next: make(chan struct{})}
+		readingLedger: make(chan struct{}, 1), next: make(chan struct{})}
+	s.now = &Snapshot{Cluster: Cluster{Configured: c.Cache != nil}, labels: c.Labels, kubernetes: c.Kubernetes}
 	c.Ledger.OnChange(s.ledgerChanged.Notify)
 	return s
 }

@@ -15,6 +15,7 @@ const PoolLabel = Group + "/pool"
 // +kubebuilder:selectablefield:JSONPath=`.spec.poolUID`
 // +kubebuilder:selectablefield:JSONPath=`.spec.node`
 // +kubebuilder:selectablefield:JSONPath=`.spec.owner`
+// +kubebuilder:selectablefield:JSONPath=`.spec.namespace`
 // +kubebuilder:printcolumn:name=Pool,type=string,JSONPath=`.spec.pool`
 // +kubebuilder:printcolumn:name=CIDR,type=string,JSONPath=`.spec.cidr`
 // +kubebuilder:printcolumn:name=Node,type=string,JSONPath=`.spec.node`
@@ -66,6 +67,10 @@ type IPBlockSpec struct {
 	// a block of one address has one.
 	// +optional
 	Owner string `json:"owner,omitempty"`
+
+	// Namespace of the owner, if that is a pod. Agents select by it to count the addresses of a namespace.
+	// +optional
+	Namespace string `json:"namespace,omitempty"`
 
 	// InUse is true if a container uses an address of the block, or one is quarantined.
 	// +optional

@@ -49,6 +49,10 @@ type IPPoolList struct {
 // +kubebuilder:validation:XValidation:rule="self.mode != 'Routed' || !has(self.ipv6) || self.ipv6.ranges.all(r, !has(r.gateway))",fieldPath=".ipv6.ranges",message="each block of a Routed pool has a gateway of its own; remove gateway"
 // +kubebuilder:validation:XValidation:rule="!has(self.sticky) || self.mode == 'Flat' && self.?blockSize.?ipv4.orValue(32) == 32 && self.?blockSize.?ipv6.orValue(128) == 128",fieldPath=".sticky",message="an address can follow its owner only in a Flat pool without blockSize"
 // +kubebuilder:validation:XValidation:rule="!has(self.stickyFor) || has(self.sticky)",fieldPath=".stickyFor",message="needs sticky"
+// +kubebuilder:validation:XValidation:rule="self.mode != 'Routed' || !has(self.ipv4) || self.ipv4.ranges.all(r, !has(r.vlan))",fieldPath=".ipv4.ranges",message="the containers of a Routed pool are in no VLAN of their own; remove vlan"
+// +kubebuilder:validation:XValidation:rule="self.mode != 'Routed' || !has(self.ipv6) || self.ipv6.ranges.all(r, !has(r.vlan))",fieldPath=".ipv6.ranges",message="the containers of a Routed pool are in no VLAN of their own; remove vlan"
+// +kubebuilder:validation:XValidation:rule="!self.?quota.?perNamespace.hasValue() || self.mode == 'Flat' && self.?blockSize.?ipv4.orValue(32) == 32 && self.?blockSize.?ipv6.orValue(128) == 128",fieldPath=".quota.perNamespace",message="the cluster knows the pod of each address only in a Flat pool without blockSize; limit the pods by a ResourceQuota instead"
+// +kubebuilder:validation:XValidation:rule="!has(self.ipv4) || !has(self.ipv6) || self.?quota.?perNamespace.orValue(2) >= 2",fieldPath=".quota.perNamespace",message="must be at least 2: a pod gets an address of each family"
 type IPPoolSpec struct {
 	// Mode says on which nodes an address can be. It cannot be changed.
 	// +kubebuilder:default=Flat
@@ -176,6 +180,17 @@ type Range struct {
 	// +listType=atomic
 	// +optional
 	Exclude []string `json:"exclude,omitempty"`
+
+	// NodeSelector selects the nodes that allocate from the range, such as those of a rack; {} selects all. Without it, a
+	// node of a Flat pool whose parent interface has an address in some subnets of the pool takes only the ranges of these.
+	// Other nodes take all ranges that have no selector.
+	// +optional
+	NodeSelector *metav1.LabelSelector `json:"nodeSelector,omitempty"`
+
+	// VLAN on the parent that containers with an address of the range are attached to. All ranges of a node, of both
+	// families, need the same one.
+	// +optional
+	VLAN VLAN `json:"vlan,omitempty"`
 }
 
 // Route is a route of a container, with the fields of the CNI specification.
@@ -246,6 +261,12 @@ type Quota struct {
 	// +kubebuilder:validation:Minimum=1
 	// +optional
 	Total int64 `json:"total,omitempty"`
+
+	// PerNamespace is how many addresses of both families the running pods of one namespace may have, on all nodes
+	// together. Pods that start on different nodes at the same moment may exceed it. It needs a Flat pool without blockSize.
+	// +kubebuilder:validation:Minimum=1
+	// +optional
+	PerNamespace int32 `json:"perNamespace,omitempty"`
 }
 
 // IPPoolStatus is written by the controller.

@@ -32,6 +32,15 @@ type Network struct {
 	Status NetworkStatus `json:"status,omitzero"`
 }
 
+// ResourceAnnotation of a NetworkAttachmentDefinition has the ResourceName of its network.
+//
+// It is not k8s.v1.cni.cncf.io/resourceName. With that, Multus asks the kubelet for the devices of the pod at each ADD, for
+// up to ten seconds, and fails the ADD if the kubelet limits the rate, or has a directory other than /var/lib/kubelet.
+const ResourceAnnotation = Group + "/resourceName"
+
+// ResourceName returns the extended resource that a Node has if a pod of the network would start there.
+func ResourceName(network string) string { return Group + "/" + network }
+
 // NetworkList is a list of networks.
 //
 // +kubebuilder:object:root=true
@@ -121,6 +130,11 @@ type NetworkSpec struct {
 	// does; {} selects all.
 	// +optional
 	NamespaceSelector *metav1.LabelSelector `json:"namespaceSelector,omitempty"`
+
+	// NodeSelector selects the nodes on which containers may be attached. Without it, all are selected. Containers that run
+	// on another node stay attached.
+	// +optional
+	NodeSelector *metav1.LabelSelector `json:"nodeSelector,omitempty"`
 }
 
 // NetworkType says how containers are connected.

@@ -94,7 +94,7 @@ type NodeStateSpec struct {
 
 // NodeStateStatus is written by the agent of the node.
 type NodeStateStatus struct {
-	// Networks says for each network that selects the node whether a pod would start on it.
+	// Networks says for each network whether a pod would start on the node.
 	// +listType=map
 	// +listMapKey=name
 	// +optional
@@ -112,7 +112,11 @@ type NodeNetwork struct {
 	// Ready is true if a pod would start on this node.
 	Ready bool `json:"ready"`
 
-	// Message says why not, and what to do.
+	// Excluded is true if the nodeSelector of the network does not select this node.
+	// +optional
+	Excluded bool `json:"excluded,omitempty"`
+
+	// Message says why no pod would start, and what to do.
 	// +optional
 	Message string `json:"message,omitempty"`
 

@@ -19,6 +19,7 @@ import (
 	"k8s.io/client-go/util/workqueue"
 
 	"github.com/underlay-cni/underlay/ipam/datastore"
+	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
 	"github.com/underlay-cni/underlay/pkg/controller"
 	"github.com/underlay-cni/underlay/pkg/netconf"
 )
@@ -31,7 +32,7 @@ const (
 	// byName is the index of the definitions of all namespaces.
 	byName = "name"
 	// annotationPrefix is that of the annotations of a definition which belong to its network. Others are kept.
-	annotationPrefix = "k8s.v1.cni.cncf.io/"
+	annotationPrefix = v1alpha1.Group + "/"
 )
 
 // errForeign is not tried again: the deletion of the other definition is an event.

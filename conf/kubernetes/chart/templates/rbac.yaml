@@ -43,6 +43,10 @@ rules:
   - apiGroups: [""]
     resources: [nodes, nodes/status]
     verbs: [get, list, watch, update]
+  # It advertises an extended resource for each network that works on its node.
+  - apiGroups: [""]
+    resources: [nodes/status]
+    verbs: [patch]
   # Network policies of guarded containers.
   - apiGroups: [networking.k8s.io]
     resources: [networkpolicies]
