@@ -44,13 +44,26 @@ type Kubernetes interface {
 	SetNetworks(networks []datastore.Network, invalid []string)
 	// Definitions returns the result for this version of a network. known is false until there is one.
 	Definitions(datastore.Network) (result Definitions, known bool)
-	// SeemsOff is IsOff from a cache, which may be out of date.
-	SeemsOff(datastore.NodeID) bool
+	// Presence answers from a cache, which may be out of date.
+	Presence(datastore.NodeID) Presence
 	// IsOff reports whether a node is known to be switched off, so that no container uses its addresses.
 	IsOff(context.Context, datastore.NodeID) (bool, error)
 	// Warn records an event about an object.
 	Warn(about datastore.Object, reason, message string)
 }
+
+// Presence is what Kubernetes knows of a node.
+type Presence int
+
+// The values of Presence.
+const (
+	// Reporting: the kubelet reports the state of the node, or there is no such Node.
+	Reporting Presence = iota
+	// Silent: the kubelet has stopped doing so.
+	Silent
+	// Off: the node is silent, and an administrator has declared it out of service.
+	Off
+)
 
 // Definitions says whether the NetworkAttachmentDefinitions of a network could be written.
 type Definitions struct {

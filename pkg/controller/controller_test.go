@@ -174,11 +174,12 @@ func (f *fixture) node(id datastore.NodeID, hostname string) {
 
 // fakeKubernetes implements Kubernetes.
 type fakeKubernetes struct {
-	mu            sync.Mutex
-	changed       func()
-	definitions   map[string]Definitions // unknown if missing
-	seemsOff, off datastore.NodeID
-	events        []string
+	mu          sync.Mutex
+	changed     func()
+	definitions map[string]Definitions // unknown if missing
+	presence    map[datastore.NodeID]Presence
+	off         datastore.NodeID
+	events      []string
 }
 
 // set calls change, which may read and write the fields.
@@ -200,10 +201,10 @@ func (k *fakeKubernetes) Definitions(n datastore.Network) (Definitions, bool) {
 	return d, known
 }
 
-func (k *fakeKubernetes) SeemsOff(node datastore.NodeID) bool {
+func (k *fakeKubernetes) Presence(node datastore.NodeID) Presence {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	return k.seemsOff == node
+	return k.presence[node]
 }
 
 func (k *fakeKubernetes) IsOff(_ context.Context, node datastore.NodeID) (bool, error) {

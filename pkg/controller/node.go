@@ -10,15 +10,16 @@ import (
 	"github.com/underlay-cni/underlay/ipam/datastore"
 )
 
-// sessionInterval is when the session of a node that was removed or is off is read again, while it lasts. Its end causes no
+// sessionInterval is when the session of a node that was removed or is silent is read again, while it lasts. Its end causes no
 // event. An agent renews its session that often.
 const sessionInterval = datastore.SessionTTL / 3
 
-// removal is a node that has no endpoint, or seems to be off.
+// removal is a node that has no endpoint, or is silent. The session of a silent node is read although it keeps its
+// blocks: on Kubernetes, a Lease is deleted when its end has been observed, which takes as long as a session lasts.
 type removal struct {
-	// revisions of its blocks, and whether it seemed off, at the last sync.
+	// revisions of its blocks, and its presence, at the last sync.
 	revisions []int64
-	off       bool
+	presence  Presence
 	// due is when the node is checked again, if these do not change. It is zero if nothing is left to do.
 	due time.Time
 	// failure is the last error.
@@ -46,7 +47,11 @@ func (t *term) removeNodes(ctx context.Context, c *cluster) {
 	for _, node := range due {
 		r := t.removals[node]
 		r.due = time.Now().Add(sessionInterval)
-		if _, alive := sessions["node/"+string(node)]; !alive {
+		switch _, alive := sessions["node/"+string(node)]; {
+		case alive:
+		case r.presence == Silent && registered[node]:
+			r.due = time.Time{}
+		default:
 			next, err := t.removeNode(ctx, node, registered[node])
 			if t.report(ctx, "remove node", c.hostname(node), err, &r.failure); err == nil {
 				r.due = next
@@ -70,7 +75,7 @@ func (t *term) removeNode(ctx context.Context, node datastore.NodeID, registered
 	return t.blocks.RemoveNode(ctx, node, off)
 }
 
-// updateRemovals finds the nodes that hold blocks, and have no endpoint or seem to be off. A node whose endpoint has just gone
+// updateRemovals finds the nodes that hold blocks, and have no endpoint or are silent. A node whose endpoint has just gone
 // is among them without blocks, too: on Kubernetes, the Lease of its session is deleted when that is found to have ended.
 func (t *term) updateRemovals(c *cluster) {
 	registered := registeredNodes(c.nodes, t.cache.Status().Invalid)
@@ -92,13 +97,16 @@ func (t *term) updateRemovals(c *cluster) {
 	}
 	removals := make(map[datastore.NodeID]*removal)
 	for node, revisions := range held {
-		off := t.kubernetes != nil && t.kubernetes.SeemsOff(node)
-		if registered[node] && !off {
+		presence := Reporting
+		if t.kubernetes != nil {
+			presence = t.kubernetes.Presence(node)
+		}
+		if registered[node] && presence == Reporting {
 			continue
 		}
 		r := cmp.Or(t.removals[node], &removal{due: time.Now()})
-		if r.off != off || !slices.Equal(r.revisions, revisions) {
-			r.revisions, r.off, r.due = revisions, off, time.Now()
+		if r.presence != presence || t.registered[node] != registered[node] || !slices.Equal(r.revisions, revisions) {
+			r.revisions, r.presence, r.due = revisions, presence, time.Now()
 		}
 		removals[node] = r
 	}

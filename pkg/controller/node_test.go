@@ -77,7 +77,15 @@ func TestNodeOff(t *testing.T) {
 		if requests := f.during(time.Minute); slices.Contains(requests, "Sessions") {
 			f.Errorf("without a taint: %q", requests)
 		}
-		k.set(func() { k.seemsOff = "n1" })
+		k.set(func() { k.presence = map[datastore.NodeID]Presence{"n1": Silent} })
+		if requests := f.during(time.Minute); !slices.Contains(requests, "Sessions") {
+			f.Errorf("when the node falls silent: %q", requests)
+		}
+		if requests := f.during(time.Hour); len(requests) > 0 {
+			f.Errorf("after the end of its session: %q", requests)
+		}
+		f.wantBlock(b, "held")
+		k.set(func() { k.presence["n1"] = Off })
 		f.during(time.Hour)
 		f.wantBlock(b, "held")
 		session := f.session("n1")

@@ -45,14 +45,16 @@ func New(client *Client, log *slog.Logger) func(changed func()) controller.Kuber
 			broadcaster: record.NewBroadcaster(), records: make(chan struct{})}
 		c.recorder = c.broadcaster.NewRecorder(runtime.NewScheme(), corev1.EventSource{Component: "underlay-controller"})
 		must(c.nodes.SetTransform(trimNode))
-		_, err := c.nodes.AddTypedEventHandler(cache.TypedFilteringResourceEventHandler[*corev1.Node]{
-			FilterFunc: isOff,
-			Handler: cache.TypedResourceEventHandlerFuncs[*corev1.Node]{
-				AddFunc:    func(*corev1.Node) { changed() },
-				DeleteFunc: func(cache.DeletedObject[*corev1.Node]) { changed() },
-			},
-		})
-		must(err)
+		for _, p := range []controller.Presence{controller.Silent, controller.Off} {
+			_, err := c.nodes.AddTypedEventHandler(cache.TypedFilteringResourceEventHandler[*corev1.Node]{
+				FilterFunc: func(n *corev1.Node) bool { return presence(n) == p },
+				Handler: cache.TypedResourceEventHandlerFuncs[*corev1.Node]{
+					AddFunc:    func(*corev1.Node) { changed() },
+					DeleteFunc: func(cache.DeletedObject[*corev1.Node]) { changed() },
+				},
+			})
+			must(err)
+		}
 		return c
 	}
 }
@@ -75,10 +77,12 @@ func (c *cluster) Warn(about datastore.Object, reason, message string) {
 		UID: types.UID(about.UID)}, corev1.EventTypeWarning, reason, message)
 }
 
-// SeemsOff implements controller.Kubernetes.
-func (c *cluster) SeemsOff(node datastore.NodeID) bool {
-	n, found, _ := c.nodes.GetStore().GetByKey(string(node)) // a store in memory has no errors
-	return found && isOff(n.(*corev1.Node))
+// Presence implements controller.Kubernetes.
+func (c *cluster) Presence(node datastore.NodeID) controller.Presence {
+	if n, found, _ := c.nodes.GetStore().GetByKey(string(node)); found { // a store in memory has no errors
+		return presence(n.(*corev1.Node))
+	}
+	return controller.Reporting
 }
 
 // IsOff implements controller.Kubernetes. A deleted Node is no proof, since the containers of the node may run.
@@ -89,19 +93,24 @@ func (c *cluster) IsOff(ctx context.Context, node datastore.NodeID) (bool, error
 	if apierrors.IsNotFound(err) {
 		return false, nil
 	}
-	return err == nil && isOff(n), err
+	return err == nil && presence(n) == controller.Off, err
 }
 
-// isOff reports whether a node has the taint out-of-service, and its kubelet no longer reports its state. After the node has
-// started again, the taint stays until someone removes it.
-func isOff(n *corev1.Node) bool {
-	return slices.ContainsFunc(n.Spec.Taints, func(t corev1.Taint) bool { return t.Key == corev1.TaintNodeOutOfService }) &&
-		slices.ContainsFunc(n.Status.Conditions, func(c corev1.NodeCondition) bool {
-			return c.Type == corev1.NodeReady && c.Status == corev1.ConditionUnknown
-		})
+// presence needs more than the taint out-of-service for Off: after the node has started again, the taint stays until someone
+// removes it.
+func presence(n *corev1.Node) controller.Presence {
+	switch {
+	case !slices.ContainsFunc(n.Status.Conditions, func(c corev1.NodeCondition) bool {
+		return c.Type == corev1.NodeReady && c.Status == corev1.ConditionUnknown
+	}):
+		return controller.Reporting
+	case slices.ContainsFunc(n.Spec.Taints, func(t corev1.Taint) bool { return t.Key == corev1.TaintNodeOutOfService }):
+		return controller.Off
+	}
+	return controller.Silent
 }
 
-// trimNode keeps what isOff reads.
+// trimNode keeps what presence reads.
 func trimNode(o any) (any, error) {
 	n, ok := o.(*corev1.Node)
 	if !ok {
