@@ -261,18 +261,17 @@ spec:
               memory: 64Mi
           volumeMounts:
             - {name: config, mountPath: /etc/underlay}
+            - {name: secret-0, mountPath: /etc/underlay/secrets/bgp}
             - {name: run, mountPath: /run}
             - {name: state, mountPath: /var/lib/underlay}
             - {name: log, mountPath: /var/log/underlay}
             - {name: cni-bin, mountPath: /opt/cni/bin}
             - {name: cni-conf, mountPath: /etc/cni/net.d}
       volumes:
-        # The Secret has the passwords that BGPConfigurations name, if any.
         - name: config
-          projected:
-            sources:
-              - downwardAPI: {items: [{path: underlayd.json, fieldRef: {fieldPath: "metadata.annotations['underlay-cni.github.io/underlayd.json']"}}]}
-              - secret: {name: underlayd, optional: true}
+          downwardAPI: {items: [{path: underlayd.json, fieldRef: {fieldPath: "metadata.annotations['underlay-cni.github.io/underlayd.json']"}}]}
+        # The passwords that BGPConfigurations name. The kubelet keeps them up to date, so the agents may read no Secret of the API.
+        - {name: secret-0, secret: {secretName: "bgp", optional: true}}
         # The ledger and the sockets. The agent finds network namespaces and eBPF programs through /proc/1/root: mounts are propagated only from
         # shared ones, which hosts without systemd do not have.
         - {name: run, hostPath: {path: /run}}

@@ -55,8 +55,10 @@ func TestStatusForeignBlock(t *testing.T) {
 	later := e2etest.Attach(t, h1.Host, "later", h1.FromPool("tenants", undetected), [2]string{"IP", addr})
 	c.StartAgents()
 	h1.WantStatus("container "+later.ID+" has the address "+addr, "belongs to host h2", "used there by container "+old.ID, "restart container")
+	h2.WantNodeState("h1", "1 +DuplicateAddress", "address: "+addr, "otherNode: h2", "usedBy: container "+later.ID)
 	later.Del()
 	h1.WantStatus()
+	h2.WantNodeState("h1", "0 ")
 }
 
 // TestStatusEtcdMember: a member of three that is down is a problem on all other hosts, until it runs again.

@@ -115,6 +115,7 @@ var valid = numbered(1, []object{
 	network("type: IPVlan, ipam: {pool: pods}, ipvlan: {parent: eth1, mode: L3}", ""),
 	bgp(`holdTime: 1m30s, gracefulRestart: 0s, bfd: 300ms, peers: [{address: 192.0.2.1}, {address: "2001:db8::1"}], announce: [192.0.2.0/32]`, ""),
 	bgp(`communities: ["65535:65535"], peers: [{gateway: true, ttlSecurity: true}, {interface: eth2, peerASN: 4294967295}]`, ""),
+	bgp("peers: [{gateway: true, passwordSecretRef: {name: bgp, key: rack_1.txt}}]", ""),
 	bgp("nodeSelector: {matchExpressions: [{key: rack, operator: In, values: [a]}, {key: rack, operator: Exists}]}", ""),
 })
 
@@ -261,6 +262,9 @@ var invalid = numbered(1+len(valid), []object{
 	bgp("bfd: 300ms, peers: [{gateway: true, ttlSecurity: true}]", "spec.bfd:"),
 	bgp("peers: [{address: 192.0.2.256}]", "spec.peers[0].address:"),
 	bgp(`peers: [{address: "fe80::1"}]`, "spec.peers[0].address:"),
+	bgp("peers: [{gateway: true, passwordSecretRef: {name: bgp}}]", "spec.peers[0].passwordSecretRef.key:"),
+	bgp("peers: [{gateway: true, passwordSecretRef: {name: bgp, key: ../../ca.key}}]", "spec.peers[0].passwordSecretRef.key:"),
+	bgp("peers: [{gateway: true, passwordSecretRef: {name: .., key: ca.key}}]", "spec.peers[0].passwordSecretRef.name:"),
 	bgp("peers: [{}]", "spec.peers[0]:"),
 	bgp("peers: [{gateway: true, interface: eth2}]", "spec.peers[0]:"),
 	bgp("peers: [{gateway: true, peerASN: 0}]", "spec.peers[0].peerASN:"),

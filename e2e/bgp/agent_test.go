@@ -23,14 +23,10 @@ import (
 	"github.com/underlay-cni/underlay/pkg/agent/api"
 )
 
-// speak restarts the agents of all hosts with the same key "bgp".
-func (r *racks) speak(bgp e2etest.Keys) {
+// speak applies one BGPConfiguration for all hosts.
+func (r *racks) speak(spec string) {
 	r.T.Helper()
-	for _, h := range r.Nodes {
-		h.StopAgent(syscall.SIGTERM)
-		h.Configure(e2etest.Keys{"bgp": bgp})
-	}
-	r.StartAgents()
+	r.Apply(lab.Manifest("BGPConfiguration", "all", spec))
 	for _, h := range r.Nodes {
 		waitBGP(h, 1)
 	}
@@ -101,7 +97,7 @@ func TestBGPAgent(t *testing.T) {
 	t.Parallel()
 	r := newRacks(t)
 	anycast := netip.MustParsePrefix("203.0.113.128/28")
-	r.speak(e2etest.Keys{"localASN": 65101, "communities": []string{"65001:100"}, "announce": []string{anycast.String()}})
+	r.speak(`localASN: 65101, communities: ["65001:100"], announce: [` + anycast.String() + `]`)
 	var pods []*e2etest.Attachment
 	for _, h := range r.Nodes {
 		pods = append(pods, h.Pod("a", e2etest.Keys{"ipMasq": true}))
@@ -181,7 +177,7 @@ func TestBGPAgent(t *testing.T) {
 func TestBGPClaim(t *testing.T) {
 	t.Parallel()
 	r := newRacks(t)
-	r.speak(e2etest.Keys{"localASN": 65101})
+	r.speak("localASN: 65101")
 	h1, r2 := r.Nodes[0], r.routers[1]
 	pod := h1.Pod("a", nil)
 	blocks := r.blocks("h1")
@@ -196,6 +192,27 @@ func TestBGPClaim(t *testing.T) {
 	}
 }
 
+// TestBGPStatus: the NodeState of a host shows its sessions, and why one is not established.
+func TestBGPStatus(t *testing.T) {
+	t.Parallel()
+	r := newRacks(t)
+	h1, h2 := r.Nodes[0], r.Nodes[1]
+	apply := func(more string) {
+		r.Apply(lab.Manifest("BGPConfiguration", "h2", "nodeSelector: {matchLabels: {kubernetes.io/hostname: h2}}, localASN: 65101"+more))
+	}
+	apply("")
+	h1.WantNodeState("h2", `0 +\S* *1/1`, "established: true", "peer: 192.0.2.254")
+	h1.WantNodeState("h1", `0 `)
+	if out := h1.Ctl("get", "nodestate", "h1", "-o", "yaml"); strings.Contains(out, "bgp:") {
+		t.Errorf("h1 has sessions, too:\n%s", out)
+	}
+	apply(", peers: [{gateway: true, passwordSecretRef: {name: bgp, key: rack1}}]")
+	h2.WantStatus("spec.peers[0].passwordSecretRef", "secrets/bgp/rack1", "write the password to that file")
+	h1.WantNodeState("h2", `1 +BGPConfigurationNotApplied +1/1`)
+	apply(", peers: [{interface: eth9}]")
+	h1.WantNodeState("h2", `1 +BGPSessionDown +0/1`, `there is no interface "eth9"`)
+}
+
 // TestBGPTwoRouters: if one of two links of a host falls silent without going down, BFD has packets take the other one.
 func TestBGPTwoRouters(t *testing.T) {
 	t.Parallel()
@@ -208,12 +225,10 @@ func TestBGPTwoRouters(t *testing.T) {
 	if err := r2.IP(t.Context(), "link set eth3 up", "addr add 198.18.0.2/30 dev eth3", "addr add fd18::2/64 dev eth3 nodad"); err != nil {
 		t.Fatal(err)
 	}
-	h1.StopAgent(syscall.SIGTERM)
-	h1.Configure(e2etest.Keys{"bgp": e2etest.Keys{"localASN": 65101, "bfd": "300ms", "peers": []e2etest.Keys{{"address": "192.0.2.254"}, {"address": "198.18.0.2"}}}})
-	r.StartAgents()
-	h3.StopAgent(syscall.SIGTERM)
-	h3.Configure(e2etest.Keys{"bgp": e2etest.Keys{"localASN": 65101}})
-	r.StartAgents()
+	r.Apply(
+		lab.Manifest("BGPConfiguration", "h1", `nodeSelector: {matchLabels: {kubernetes.io/hostname: h1}}, localASN: 65101, bfd: 300ms,
+			peers: [{address: 192.0.2.254}, {address: 198.18.0.2}]`),
+		lab.Manifest("BGPConfiguration", "h3", "nodeSelector: {matchLabels: {kubernetes.io/hostname: h3}}, localASN: 65101"))
 	pod, other := h1.Pod("a", nil), h3.Pod("a", nil)
 	e2etest.PingBoth(t, pod.Station, other.Station)
 	e2etest.Eventually(t, "FRR sends by the direct link", func() bool {

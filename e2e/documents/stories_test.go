@@ -88,12 +88,15 @@ var documents = map[string]story{
 			b.reader = b.h1
 			b.separate()
 		},
-		"systemctl restart underlayd": func(b *bed) {
+		"underlayctl apply -f - <<END": func(b *bed) {
 			b.bgpRouter()
-			b.h1.do(`birdc down; sed -i 's/^{/{"bgp": {"localASN": 65101}, /' /etc/underlay/underlayd.json`)
+			b.h1.do("birdc down")
 		},
 		"# underlayctl bgp": func(b *bed) {
-			b.within("the router has both blocks", func() bool { return strings.Contains(b.h1.do("underlayctl bgp -o json"), `"announced": 2`) })
+			b.within("the router has both blocks", func() bool {
+				out, _ := b.h1.run("underlayctl bgp -o json") // it fails until the agent has the configuration
+				return strings.Contains(out, `"announced": 2`)
+			})
 		},
 	}},
 	"conf/docs/concepts/agent.md": {prepare: func(b *bed) {

@@ -11,6 +11,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -157,6 +158,21 @@ func (m *Node) WantStatus(want ...string) {
 	if _, err := m.Exec(m.T.Context(), filepath.Join(Ours, "underlayd"), "ready", "--config", m.ConfFile); err != nil {
 		m.T.Errorf("the agent of %s is not ready: %v", m.Name, err)
 	}
+}
+
+// WantNodeState waits until the row of a node in `underlayctl get nodestates` goes on after its hostname as a regular
+// expression says, and its NodeState has all of want.
+func (m *Node) WantNodeState(node, row string, want ...string) {
+	m.T.Helper()
+	Within(m.T, func() error {
+		table, object := m.Ctl("get", "nodestates"), m.Ctl("get", "nodestate", node, "-o", "yaml")
+		text := strings.Join(strings.Fields(object), " ") // YAML folds long lines
+		if regexp.MustCompile("(?m)^"+node+" +"+node+" +"+row).MatchString(table) && !slices.ContainsFunc(want, func(w string) bool { return !strings.Contains(text, w) }) {
+			return nil
+		}
+		time.Sleep(200 * time.Millisecond)
+		return fmt.Errorf("want %q and %q in the state of %s:\n%s%s", row, want, node, table, object)
+	})
 }
 
 // Blocks returns the datastore records of all blocks.

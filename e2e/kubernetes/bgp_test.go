@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 )
@@ -16,7 +17,7 @@ metadata: {name: rack1}
 spec:
   nodeSelector: {matchLabels: {rack: "1"}}
   localASN: 65101
-  peers: [{gateway: true, passwordFile: rack1}]
+  peers: [{gateway: true, passwordSecretRef: {name: bgp, key: rack1}}]
   gracefulRestart: %s
 `
 
@@ -33,7 +34,7 @@ func TestBGP(t *testing.T) {
 	c.install("primaryNetwork=pods")
 	c.apply(fmt.Sprintf(primaryNetwork, "{mode: Routed, ipv4: {ranges: [{subnet: 10.71.0.0/16}]}, ipv6: {ranges: [{subnet: \"fd00:71::/64\"}]}}", "{type: HostGW, ipam: {pool: pods}, hostgw: {viaRouters: true}}"))
 	c.kubectl("rollout", "status", "deployment/server", "--timeout=180s")
-	c.kubectl("create", "secret", "generic", "underlayd", "--namespace=underlay", "--from-literal=rack1=secret")
+	c.kubectl("create", "secret", "generic", "bgp", "--namespace=underlay", "--from-literal=rack1=secret")
 	c.apply(fmt.Sprintf(bgpConfiguration, "2m"))
 	c.kubectl("label", "node", "n1", "rack=1")
 	routes := func() string {
@@ -56,10 +57,22 @@ func TestBGP(t *testing.T) {
 	if out := c.kubectl("exec", "--namespace=underlay", strings.TrimSpace(agent), "--", "/underlayctl", "bgp"); !strings.Contains(out, "established") {
 		t.Errorf("underlayctl bgp:\n%s", out)
 	}
+	wantState := func(row string) {
+		t.Helper()
+		c.eventually("kubectl get nodestates", func() error {
+			if out := c.kubectl("get", "nodestates"); !regexp.MustCompile(`(?m)^n1 +n1 +` + row).MatchString(out) {
+				return errors.New(out)
+			}
+			return nil
+		})
+	}
+	wantState(`0 +1/1 `)
 
 	// A change that the node cannot use has no effect.
-	c.apply(strings.Replace(fmt.Sprintf(bgpConfiguration, "2m"), "passwordFile: rack1", "passwordFile: missing", 1))
-	c.event("BGPConfiguration/rack1", "Invalid", "peers[0].passwordFile")
+	c.apply(strings.Replace(fmt.Sprintf(bgpConfiguration, "2m"), "key: rack1", "key: missing", 1))
+	c.event("BGPConfiguration/rack1", "Invalid", "peers[0].passwordSecretRef")
+	wantState(`1 +BGPConfigurationNotApplied +1/1 `)
+	c.kubectl("exec", "--namespace=underlay", strings.TrimSpace(agent), "--", "/underlayd", "ready")
 	if out := routes(); !strings.Contains(out, "via 192.0.2.11 ") {
 		t.Errorf("the route to n1 is gone:\n%s", out)
 	}

@@ -158,10 +158,10 @@ func TestLibraries(t *testing.T) {
 		{"github.com/google/go-containerregistry", []string{"conf/kubernetes/image"}, "a build tool writes the container image"},
 		{"k8s.io/apiextensions-apiserver", []string{"pkg/apis/admission", "pkg/underlayctl"}, "only underlayctl validates objects; agents do not link CEL"},
 		{"k8s.io/apiserver", []string{"pkg/apis/admission"}, "the limits of CEL"},
-		{"k8s.io/client-go", []string{"ipam/datastore/kubernetes", "pkg/underlayctl", "pkg/agent/bgpconfig", "pkg/agent/cniconf", "pkg/agent/enforcer", "pkg/agent/kube",
+		{"k8s.io/client-go", []string{"ipam/datastore/kubernetes", "pkg/underlayctl", "pkg/agent/cniconf", "pkg/agent/enforcer", "pkg/agent/kube",
 			"pkg/agent/netstatus", "pkg/agent/node", "pkg/agent/podnetworks", "pkg/agent/policy", "pkg/controller/kube"}, "a backend of the datastore, the columns of `get`, the annotations of pods, and network policies"},
 		{"github.com/cilium/ebpf", []string{"pkg/agent/enforcer", "pkg/guard", "pkg/link"}, "the packages that have eBPF programs"},
-		{"github.com/osrg/gobgp", []string{"pkg/agent/bgp"}, "only agents with the key bgp need it; underlayctl and the configuration do not link it"},
+		{"github.com/osrg/gobgp", []string{"pkg/agent/bgp"}, "only the agent needs it; underlayctl and the configuration do not link it"},
 		{"github.com/spf13/cobra", []string{"pkg/underlayctl", "pkg/cmd"}, "10 ms at each start"},
 	}
 	for _, l := range libraries {

@@ -323,7 +323,7 @@ func TestReference(t *testing.T) {
 		t.Error(err)
 	}
 	tag, keys := regexp.MustCompile("`json:\"(\\w+)"), 0
-	for _, source := range []string{"bgp.go", "config.go", "datastore.go", "tls.go"} {
+	for _, source := range []string{"config.go", "datastore.go", "tls.go"} {
 		code, err := os.ReadFile(filepath.Join("..", "..", "pkg", "agent", "config", source))
 		if err != nil {
 			t.Fatal(err)

@@ -16,8 +16,8 @@ import (
 // firstDelay and maxDelay limit the exponential backoff.
 const firstDelay, maxDelay = time.Second, 30 * time.Second
 
-// Cache keeps copies of all pools, networks and nodes, and of selected blocks and states of nodes, updated by watches. The
-// copies may be out of date. Callers must not modify them.
+// Cache keeps copies of all pools, networks and nodes, and of selected blocks, states of nodes and BGP configurations,
+// updated by watches. The copies may be out of date. Callers must not modify them.
 type Cache struct {
 	backend  Backend
 	pools    *collection[Pool]
@@ -27,6 +27,7 @@ type Cache struct {
 	mu          sync.Mutex
 	blocks      selection[Block]
 	nodeStates  selection[NodeState]
+	bgp         selection[BGPConfiguration]
 	ctx         context.Context // of Run; nil while it does not run
 	running     sync.WaitGroup
 	subscribers []subscriber
@@ -41,7 +42,7 @@ type subscriber struct {
 func NewCache(b Backend) *Cache {
 	c := &Cache{backend: b}
 	c.pools, c.networks, c.nodes = newCollection(c, pools, Selector{}), newCollection(c, networks, Selector{}), newCollection(c, nodes, Selector{})
-	c.blocks, c.nodeStates = newSelection(c, blocks), newSelection(c, nodeStates)
+	c.blocks, c.nodeStates, c.bgp = newSelection(c, blocks), newSelection(c, nodeStates), newSelection(c, bgpConfigurations)
 	return c
 }
 
@@ -54,6 +55,7 @@ func (c *Cache) Run(ctx context.Context) error {
 	c.running.Go(func() { c.nodes.listAndWatch(ctx) })
 	c.blocks.startLocked()
 	c.nodeStates.startLocked()
+	c.bgp.startLocked()
 	c.mu.Unlock()
 	<-ctx.Done()
 	c.mu.Lock()
@@ -86,6 +88,15 @@ func (c *Cache) SelectNodeStates(user string, selectors ...Selector) {
 
 // NodeStates is Blocks for the states of nodes.
 func (c *Cache) NodeStates(s Selector) (all []NodeState, ok bool) { return c.nodeStates.get(s) }
+
+// SelectBGPConfigurations has the cache keep all BGP configurations, which only agents need.
+func (c *Cache) SelectBGPConfigurations() { c.bgp.set("", []Selector{{}}) }
+
+// BGPConfigurations returns them, sorted by name; nil until the first list is complete.
+func (c *Cache) BGPConfigurations() []BGPConfiguration {
+	all, _ := c.bgp.get(Selector{})
+	return all
+}
 
 // selection has a collection for each selector that a user of the cache has set. Cache.mu protects it.
 type selection[T interface{ meta() Meta }] struct {
@@ -167,7 +178,8 @@ type CacheStatus struct {
 // Status returns the status of the cache.
 func (c *Cache) Status() CacheStatus {
 	c.mu.Lock()
-	states := slices.Concat([]state{c.pools.state(), c.networks.state(), c.nodes.state()}, c.blocks.statesLocked(), c.nodeStates.statesLocked())
+	states := slices.Concat([]state{c.pools.state(), c.networks.state(), c.nodes.state()}, c.blocks.statesLocked(), c.nodeStates.statesLocked(),
+		c.bgp.statesLocked())
 	c.mu.Unlock()
 	out := CacheStatus{Synced: true}
 	for _, s := range states {

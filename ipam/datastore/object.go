@@ -107,6 +107,8 @@ func (o Object) Check() (err error) {
 		_, err = pools.decode(o)
 	case NetworkKind:
 		_, err = networks.decode(o)
+	case BGPKind:
+		_, err = bgpConfigurations.decode(o)
 	case BlockKind:
 		_, err = blocks.decode(o)
 	case NodeKind:

@@ -158,12 +158,6 @@ func (a *agent) addHostTasks() enforcer.Config {
 	if len(a.Interfaces) > 0 {
 		a.state.Add(altnames.Task{Interfaces: a.Interfaces, Log: a.log})
 	}
-	if a.MayAnnounce() {
-		// The ledger is valid for one boot, and the agent creates it.
-		speaker := bgp.New(bgp.Config{Stored: a.ReadBGP, Node: a.Node, Restarted: a.ledger.Exists(), Log: a.log, Events: a.events, Registry: a.metrics})
-		a.state.Add(speaker)
-		a.api.BGP = speaker
-	}
 	files := enforcer.FilesConfig{Dir: a.PolicyDir(), StateFile: filepath.Join(a.DataDir, "policies.json"), Containerd: inventory}
 	return enforcer.Config{Ledger: client.New(a.RunDir, a.DataDir), Log: a.log, Events: a.events, Registry: a.metrics,
 		Watch: func(ctx context.Context, changed func()) (enforcer.Source, error) {
@@ -193,10 +187,16 @@ func (a *agent) addClusterTasks(backend datastore.Backend) error {
 		firewall.New(firewall.Config{Log: a.log, Registry: a.metrics, AcceptForwarded: a.AcceptForwarded}),
 		networks.Task{Ledger: a.ledger},
 		&readiness.Task{ProbeGuard: func() error { return guard.Probe(a.RunDir) }},
-		nodestatus.Task{Client: member.Client},
+		nodestatus.Task{Client: member.Client, Hostname: a.Hostname},
 		gateways.Task{Ledger: a.ledger, Log: a.log},
 	)
-	a.plugins.Claimer, a.plugins.Counter, a.api.Routing = member, member, routes
+	// The ledger is valid for one boot, and the agent creates it.
+	speaker := bgp.New(bgp.Config{Stored: a.ReadBGP, Node: a.Node, Restarted: a.ledger.Exists(), Log: a.log, Events: a.events, Registry: a.metrics})
+	a.state.Add(speaker)
+	if !onKubernetes { // else it records events, too
+		a.state.Add(&bgpconfig.Task{Config: a.Config})
+	}
+	a.plugins.Claimer, a.plugins.Counter, a.api.Routing, a.api.BGP = member, member, routes, speaker
 	if b, ok := backend.(*etcd.Backend); ok {
 		a.state.Add(&members.Task{Members: b.Members})
 	}
@@ -224,9 +224,7 @@ func (a *agent) addKubernetesTasks(policies *enforcer.Config) error {
 		conf.Namespace = k.Namespace
 	}
 	a.state.Add(conf, &node.Task{Client: cluster, Primary: a.PrimaryNetwork != ""}, &netstatus.Task{Client: cluster})
-	if a.BGP == nil {
-		a.state.Add(&bgpconfig.Task{Client: cluster, Config: a.Config})
-	}
+	a.state.Add(&bgpconfig.Task{Config: a.Config, Kubernetes: cluster})
 	a.plugins.Pods = &podnetworks.Resolver{Client: cluster, State: a.state, PrimaryNetwork: a.PrimaryNetwork}
 	a.plugins.Claimer = cluster.WithEvents(a.plugins.Claimer)
 	policies.WatchLocal = func(ctx context.Context, changed func()) (enforcer.Source, error) {

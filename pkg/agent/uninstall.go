@@ -57,7 +57,7 @@ func removeLocked(ctx context.Context, c config.Config, log *slog.Logger) error 
 	if settings, err := c.ReadBGP(); err != nil {
 		errs = append(errs, err)
 	} else if settings != nil {
-		errs = append(errs, bgp.Withdraw(ctx, *settings, c.Node, log))
+		errs = append(errs, bgp.Withdraw(ctx, *settings, c.Node, log), c.SetBGP(nil))
 	}
 	if err := os.Remove(c.DrainFile()); !errors.Is(err, fs.ErrNotExist) {
 		errs = append(errs, err)

@@ -76,7 +76,7 @@ The node stays drained until --undo, even after a restart of the agent or the ho
 				return err
 			}
 			if settings == nil {
-				return withHint(errors.New("this node announces no routes by BGP"), `set "bgp" in %s or, on Kubernetes, create a BGPConfiguration that selects the node`, a.config)
+				return withHint(errors.New("this node announces no routes by BGP"), "create a BGPConfiguration that selects it")
 			}
 			if undo {
 				if err = os.Remove(a.conf.DrainFile()); errors.Is(err, fs.ErrNotExist) {

@@ -30,6 +30,9 @@ controllerReplicas: 2
 # Keys of underlayd.json for all nodes, such as interfaces: {lan: {match: "eth1|enp3s0"}}.
 config: {}
 
+# The Secrets in the namespace of the agents that passwordSecretRef of a BGPConfiguration may name. They need not exist yet.
+bgpSecrets: [bgp]
+
 resources:
   requests: {cpu: 20m, memory: 64Mi}
 nodeSelector: {kubernetes.io/os: linux}

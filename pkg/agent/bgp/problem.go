@@ -114,9 +114,9 @@ func (r reason) explain(as uint32, p peer, answers bool) string {
 	case r.closed:
 		return "the router closes the connection; add this node there as a neighbor"
 	case r.received && r.code == open && r.subcode == bgp.BGP_ERROR_SUB_BAD_PEER_AS:
-		return fmt.Sprintf(`the router expects another AS number than %d; change "bgp.localASN" or the remote AS of this node on the router`, as)
+		return fmt.Sprintf(`the router expects another AS number than %d; change "localASN" of the BGPConfiguration or the remote AS of this node on the router`, as)
 	case r.code == open && r.subcode == bgp.BGP_ERROR_SUB_BAD_PEER_AS:
-		return fmt.Sprintf(`the router has another AS number than %d; correct "peerASN" of the router in "bgp.peers"`, p.AS)
+		return fmt.Sprintf(`the router has another AS number than %d; correct "peerASN" of the router in the BGPConfiguration`, p.AS)
 	case r.code == open && r.subcode == bgp.BGP_ERROR_SUB_BAD_BGP_IDENTIFIER:
 		return "the router has the same router ID as this node; change that of the router"
 	case r.received && r.code == cease && r.subcode == bgp.BGP_ERROR_SUB_CONNECTION_REJECTED,
@@ -146,9 +146,9 @@ func (r reason) explain(as uint32, p peer, answers bool) string {
 	case p.OnLink && !answers:
 		return "the router does not answer ARP or neighbour discovery; check whether it is up, and the link to it"
 	case p.Password != "":
-		return `the router is up, but does not answer on TCP port 179; check whether it has the password of "passwordFile"`
+		return `the router is up, but does not answer on TCP port 179; check whether it has the password of "passwordSecretRef"`
 	}
-	return `the router is up, but does not answer on TCP port 179; if it has a password for this node, set "passwordFile"`
+	return `the router is up, but does not answer on TCP port 179; if it has a password for this node, set "passwordSecretRef"`
 }
 
 // problems has the last reason of each router without a session.

@@ -71,7 +71,7 @@ func findPeers(h *rtnl.Handle, conf config.BGP, known []peer) (peers []peer, unr
 	return peers, unreachable
 }
 
-// findRouter returns the peers of an element of "bgp.peers". The error says why one is missing; there may be others.
+// findRouter returns the peers of an element of spec.peers. The error says why one is missing; there may be others.
 func findRouter(h *rtnl.Handle, r config.BGPRouter, old []peer) (peers []peer, err error) {
 	addrs := []netip.Addr{r.Address}
 	switch {
@@ -119,7 +119,7 @@ func gateways(h *rtnl.Handle) (addrs []netip.Addr, err error) {
 			return addrs, nil
 		}
 	}
-	return nil, errors.New(`there is no default route with a gateway; add it, or set "address" of the router in "bgp.peers"`)
+	return nil, errors.New(`there is no default route with a gateway; add it, or set "address" of the router in the BGPConfiguration`)
 }
 
 // linkLocalRouter returns the link-local address of the router on an interface.
@@ -159,7 +159,7 @@ func linkLocalRouter(h *rtnl.Handle, name string, old []peer) (addrs []netip.Add
 	case 1:
 		return addrs, nil
 	}
-	return nil, fmt.Errorf(`there are %d routers on %s, and "interface" is for a link with one; set "address" of each in "bgp.peers", to one that is not link-local`, len(addrs), l.Name)
+	return nil, fmt.Errorf(`there are %d routers on %s, and "interface" is for a link with one; set "address" of each in the BGPConfiguration, to one that is not link-local`, len(addrs), l.Name)
 }
 
 // advertiseAndPing makes this host known to the routers on a link by a router advertisement, without which FRR finds no unnumbered

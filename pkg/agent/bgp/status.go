@@ -6,12 +6,15 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
+	"strings"
 	"time"
 
 	gobgp "github.com/osrg/gobgp/v4/api"
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/underlay-cni/underlay/pkg/agent/api"
+	"github.com/underlay-cni/underlay/pkg/agent/state"
+	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
 	"github.com/underlay-cni/underlay/pkg/link"
 )
 
@@ -60,6 +63,31 @@ func (t *Task) Status(ctx context.Context) *api.BGP {
 		}
 		r.Stale = r.Stale || r.State != api.BGPEstablished && time.Since(lost) < settings.GracefulRestart
 	}
+	return out
+}
+
+// report returns the sessions for the NodeState, and a problem for each that has a reason. It leaves out what changes without
+// a change of the session: times, counts, and the states between two attempts to connect.
+func report(b *api.BGP) (out state.Status) {
+	out.Sessions = &state.Sessions{}
+	if b == nil {
+		return out
+	}
+	node, established := &v1alpha1.NodeBGP{LocalASN: v1alpha1.ASN(b.AS), Drained: b.Drained}, 0
+	for _, r := range b.Routers {
+		up := r.State == api.BGPEstablished
+		node.Sessions = append(node.Sessions, v1alpha1.BGPSession{Peer: r.Name(), PeerASN: v1alpha1.ASN(r.AS), Established: up, Message: r.Reason})
+		name, what := "BGPSessionDown", "no BGP session to "
+		if up {
+			name, what = "BGPSessionIncomplete", "BGP session to "
+			established++
+		}
+		if cause, fix, _ := strings.Cut(r.Reason, "; "); cause != "" {
+			out.Problem(name, what+r.Name()+": "+cause, cmp.Or(fix, "check the router, and the BGPConfiguration"))
+		}
+	}
+	node.Established = fmt.Sprintf("%d/%d", established, len(b.Routers))
+	out.Sessions.BGP = node
 	return out
 }
 

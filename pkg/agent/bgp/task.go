@@ -6,7 +6,8 @@
 //     restart, routers get all routes before the End-of-RIB marker, and keep those that they have.
 //   - It accepts no routes. Thus all nodes may have one AS number.
 //   - When the agent ends, in whatever way, its connections are closed without a NOTIFICATION, and routers keep the routes for the time of
-//     graceful restart. `underlayctl node drain` and `underlayd remove` withdraw them.
+//     graceful restart. `underlayctl node drain` and `underlayd remove` withdraw them, and so does the agent of a node that its kubelet
+//     shuts down.
 //
 // The protocol is implemented by gobgp.
 package bgp
@@ -65,6 +66,7 @@ type Task struct {
 	problems  problems
 	host      *rtnl.Handle
 	restarted bool
+	shutsDown bool
 	began     time.Time
 	// ledger is the ID of the ledger, and filling when it was new, or its networks were missing.
 	ledger  string
@@ -95,7 +97,7 @@ func New(c Config) *Task {
 // Schedule implements state.Task.
 func (t *Task) Schedule() state.Schedule {
 	return state.Schedule{Name: "bgp", Failure: "BGP routes are not complete", MinInterval: 5 * time.Millisecond,
-		On: state.LedgerBlocks | state.NetworkStates | state.Drained | state.Interfaces | state.BGPResult}
+		On: state.LedgerBlocks | state.NetworkStates | state.Drained | state.Interfaces | state.BGPResult | state.NodeResult}
 }
 
 // Start implements state.Starter.
@@ -105,16 +107,21 @@ func (t *Task) Start(_ context.Context, wake func()) (err error) {
 	return err
 }
 
-// Stop implements state.Stopper. The sessions go on until the process ends; see speaker.leave.
+// Stop implements state.Stopper. Unless the node shuts down, the sessions go on until the process ends; see speaker.leave.
 func (t *Task) Stop(ctx context.Context) error {
-	if t.speaker == nil {
-		return nil
+	switch {
+	case t.speaker == nil:
+	case t.shutsDown:
+		t.stop()
+	default:
+		return t.speaker.leave(ctx)
 	}
-	return t.speaker.leave(ctx)
+	return nil
 }
 
 // Sync implements state.Task: it announces what has to be announced, to all routers that are known.
 func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status, err error) {
+	t.shutsDown = now.Node != nil && now.Node.ShutsDown
 	failure := ""
 	if err = t.announce(ctx, now); err != nil {
 		failure = err.Error()
@@ -122,7 +129,9 @@ func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status,
 	t.mu.Lock()
 	t.failure = failure
 	t.mu.Unlock()
-	if t.speaker != nil && t.discover(ctx) {
+	status := t.Status(ctx)
+	out = report(status)
+	if t.speaker != nil && t.discover(status) || len(out.Problems) > 0 {
 		out.Again = retryInterval
 	}
 	return out, err
@@ -224,8 +233,8 @@ func (t *Task) prefixesOf(l state.Ledger, others []netip.Prefix) []netip.Prefix 
 }
 
 // discover returns whether a router has no session. Then it looks for those that are configured by an interface.
-func (t *Task) discover(ctx context.Context) (down bool) {
-	if !slices.ContainsFunc(t.Status(ctx).Routers, func(r api.BGPRouter) bool { return r.State != api.BGPEstablished }) {
+func (t *Task) discover(status *api.BGP) (down bool) {
+	if !slices.ContainsFunc(status.Routers, func(r api.BGPRouter) bool { return r.State != api.BGPEstablished }) {
 		return false
 	}
 	for _, r := range t.settings.Routers {
@@ -291,6 +300,7 @@ func (t *Task) peerChanged(e *apiutil.WatchEventMessage_PeerEvent, _ time.Time) 
 	switch {
 	case up:
 		t.problems.set(router, "")
+		t.wake()
 		t.Log.Info("BGP session established", "router", router, "as", e.Peer.State.PeerASN)
 	case was:
 		t.wake() // the address of the session may be gone

@@ -1,6 +1,7 @@
 package bgp
 
 import (
+	"context"
 	"fmt"
 	"io"
 	"log/slog"
@@ -18,10 +19,14 @@ import (
 
 	"github.com/osrg/gobgp/v4/pkg/apiutil"
 	gobgp "github.com/osrg/gobgp/v4/pkg/packet/bgp"
+	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/pkg/agent/api"
 	"github.com/underlay-cni/underlay/pkg/agent/config"
+	"github.com/underlay-cni/underlay/pkg/agent/event"
+	"github.com/underlay-cni/underlay/pkg/agent/state"
+	"github.com/underlay-cni/underlay/pkg/agent/state/statetest"
 	"github.com/underlay-cni/underlay/pkg/rtnl"
 	"github.com/underlay-cni/underlay/pkg/testutil"
 )
@@ -47,7 +52,7 @@ var programs = []program{
 		start: func(b *bed, as int, options ...string) {
 			b.bird(fmt.Sprintf("protocol bgp node {\n  local 192.0.2.254 as 65001;\n  neighbor 192.0.2.1 as %d;\n  passive;\n  error wait time 1, 2;\n  %s\n  ipv4 { import all; export none; };\n  ipv6 { import all; export none; };\n}\n", as, strings.Join(options, "\n  ")))
 		},
-		options: map[string]string{"passwordFile": `password "secret";`, "ttlSecurity": "ttl security on;", "bfd": "bfd on;"},
+		options: map[string]string{"passwordSecretRef": `password "secret";`, "ttlSecurity": "ttl security on;", "bfd": "bfd on;"},
 		routes:  func(b *bed, p netip.Prefix) string { return b.birdc("show route all " + p.String()) },
 		detectionTime: func(b *bed) time.Duration {
 			_, session, _ := strings.Cut(b.birdc("show bfd sessions"), " Up ")
@@ -67,7 +72,7 @@ var programs = []program{
 			}
 			b.frr(text + " address-family ipv6 unicast\n  neighbor 192.0.2.1 activate\n exit-address-family\n")
 		},
-		options: map[string]string{"passwordFile": "password secret", "ttlSecurity": "ttl-security hops 1", "bfd": "bfd"},
+		options: map[string]string{"passwordSecretRef": "password secret", "ttlSecurity": "ttl-security hops 1", "bfd": "bfd"},
 		routes: func(b *bed, p netip.Prefix) string {
 			family := map[bool]string{true: "ipv4", false: "ipv6"}[p.Addr().Is4()]
 			return b.vtysh("show bgp " + family + " unicast " + p.String())
@@ -421,6 +426,28 @@ func TestDrainAfterRestart(t *testing.T) {
 	})
 }
 
+// shutdown is the task of a Node that its kubelet shuts down.
+type shutdown struct{}
+
+func (shutdown) Schedule() state.Schedule { return state.Schedule{} }
+
+func (shutdown) Sync(context.Context, *state.Snapshot) (state.Status, error) {
+	return state.Status{Results: state.Results{Node: &state.Node{Exists: true, ShutsDown: true}}}, nil
+}
+
+// TestShutdown: the agent of a node that shuts down withdraws its routes when it ends, whatever the time of graceful restart is.
+func TestShutdown(t *testing.T) {
+	forEach(t, func(t *testing.T, b *bed, p program) {
+		p.start(b, 65101)
+		conf, log := withDefaults(config.BGP{GracefulRestart: 10 * time.Minute}), slog.New(slog.DiscardHandler)
+		task := New(Config{Stored: func() (*config.BGP, error) { return &conf, nil }, Node: "n1", Log: log, Events: event.NewLog(log, prometheus.NewRegistry())})
+		_, stop := statetest.Run(t, state.Config{Ledger: b.ledger.Ledger}, shutdown{}, task)
+		b.waitRoute(blocks[0], addrs[0])
+		stop()
+		b.waitRoute(blocks[0], "")
+	})
+}
+
 // TestClose: nothing refers to a server that was stopped.
 func TestClose(t *testing.T) {
 	t.Parallel()
@@ -497,7 +524,7 @@ func TestSamples(t *testing.T) {
 // TestSecurity: a session with a password and TTL security.
 func TestSecurity(t *testing.T) {
 	forEach(t, func(t *testing.T, b *bed, p program) {
-		p.start(b, 65101, p.options["passwordFile"], p.options["ttlSecurity"])
+		p.start(b, 65101, p.options["passwordSecretRef"], p.options["ttlSecurity"])
 		router := config.BGPRouter{Address: netip.MustParseAddr(gateway[0]), AS: 65001, PasswordFile: b.write("password", "secret\n"), TTLSecurity: true}
 		b.start(config.BGP{Routers: []config.BGPRouter{router}}).established(t)
 		b.waitRoute(blocks[0], addrs[0])
@@ -593,9 +620,9 @@ func TestReasons(t *testing.T) {
 		router     func(b *bed) config.BGPRouter
 		options    []string // of the router, by their keys
 	}{
-		{name: "wrong password", as: 65101, options: []string{"passwordFile"}, router: wrong, want: `check whether it has the password of "passwordFile"`},
-		{name: "no password", as: 65101, options: []string{"passwordFile"}, want: `set "passwordFile"`},
-		{name: "another AS of the node", as: 65102, want: `expects another AS number than 65101; change "bgp.localASN"`},
+		{name: "wrong password", as: 65101, options: []string{"passwordSecretRef"}, router: wrong, want: `check whether it has the password of "passwordSecretRef"`},
+		{name: "no password", as: 65101, options: []string{"passwordSecretRef"}, want: `set "passwordSecretRef"`},
+		{name: "another AS of the node", as: 65102, want: `expects another AS number than 65101; change "localASN" of the BGPConfiguration`},
 		{name: "another AS of the router", as: 65101, want: `has another AS number than 65009; correct "peerASN"`,
 			router: func(*bed) config.BGPRouter { return config.BGPRouter{AS: 65009} }},
 	} {
@@ -681,4 +708,8 @@ func (b *bed) wantReason(router func(*bed) config.BGPRouter, want string) {
 	}
 	a := b.start(conf)
 	a.wait(b.t, fmt.Sprintf("the reason %q", want), func(s api.BGP) bool { return len(s.Routers) == 1 && strings.Contains(s.Routers[0].Reason, want) })
+	testutil.Eventually(b.t, "a problem with that reason", func() bool {
+		now := a.store.Snapshot()
+		return strings.Contains(fmt.Sprint(now.Problems), want) && strings.Contains(now.Sessions.BGP.Sessions[0].Message, want)
+	})
 }

@@ -1,63 +1,68 @@
-// Package bgpconfig is the agent's task that finds the BGPConfiguration of Kubernetes that selects this node. It does not
-// run if underlayd.json has the key "bgp", which takes precedence.
+// Package bgpconfig is the agent's task that finds the BGPConfiguration that selects this node: the first one by name.
 package bgpconfig
 
 import (
-	"bytes"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"time"
 
-	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
-	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
-	"k8s.io/apimachinery/pkg/labels"
-	"k8s.io/client-go/tools/cache"
+	"k8s.io/apimachinery/pkg/types"
 
+	"github.com/underlay-cni/underlay/ipam"
+	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/pkg/agent/config"
 	"github.com/underlay-cni/underlay/pkg/agent/kube"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
 )
 
+const (
+	// withdrawDelay is how long the last settings apply when there are none: a BGPConfiguration may be replaced by another one.
+	withdrawDelay = 20 * time.Second
+	// retryInterval is how often a missing password is looked for.
+	retryInterval = 2 * time.Second
+)
+
 // Task follows the BGPConfigurations of the cluster, and the labels of this node.
 type Task struct {
-	*kube.Client
-	// Config stores the settings, so that the next agent has them before it reaches the API server.
+	// Config stores the settings, so that the next agent has them before it reaches the datastore.
 	Config config.Config
+	// Kubernetes takes events; nil with another datastore.
+	Kubernetes *kube.Client
 
-	configurations cache.SharedIndexInformer
-	last           []byte // the settings that were set last
 	// missing is when a BGPConfiguration ceased to select the node; zero while one does.
 	missing time.Time
 }
 
-// withdrawDelay is how long the last settings apply when there are none: a BGPConfiguration may be replaced by another one.
-const withdrawDelay = 20 * time.Second
-
 // Schedule implements state.Task.
 func (t *Task) Schedule() state.Schedule {
-	return state.Schedule{Name: "BGP configuration", Failure: "cannot apply all BGPConfigurations", On: state.NodeResult}
+	return state.Schedule{Name: "BGP configuration", Failure: "cannot store the settings for BGP", On: state.BGPConfigurations | state.NodeResult}
 }
 
-// Start implements state.Starter.
-func (t *Task) Start(ctx context.Context, wake func()) error {
-	t.configurations = kube.NewInformer(t.Dynamic, kube.GroupVersion.WithResource("bgpconfigurations"))
-	go t.configurations.RunWithContext(ctx)
-	kube.NotifySynced(ctx, wake, t.configurations)
-	return kube.NotifyChanges(wake, t.configurations)
-}
-
-// Sync implements state.Task. Until the API server has responded, the settings of the last agent apply.
+// Sync implements state.Task. Until the datastore has responded, the settings of the last agent apply.
 func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status, err error) {
-	if now.Node == nil || !now.Node.Exists || !t.configurations.HasSynced() {
+	all := now.Cluster.BGPConfigurations
+	labels, known := now.Labels()
+	if all == nil || !known || now.Node != nil && !now.Node.Exists {
 		return out, nil
 	}
-	err = t.store(ctx, now.Node.Labels)
-	if !t.missing.IsZero() {
-		out.Again = max(0, withdrawDelay-time.Since(t.missing))
+	i := slices.IndexFunc(all, func(c datastore.BGPConfiguration) bool { return c.SelectsNode(labels) })
+	switch {
+	case i >= 0:
+		t.missing = time.Time{}
+		err = t.Config.SetBGP(&all[i].Spec)
+		if field := (*ipam.FieldError)(nil); errors.As(err, &field) {
+			out, err = t.reject(ctx, all[i], field), nil
+		}
+	case slices.ContainsFunc(now.Cluster.Invalid, func(o *datastore.InvalidObject) bool { return o.Kind == datastore.BGPKind }):
+		t.missing = time.Time{} // it may be meant for this node
+	case t.missing.IsZero():
+		t.missing, out.Again = time.Now(), withdrawDelay
+	case time.Since(t.missing) < withdrawDelay:
+		out.Again = max(time.Millisecond, withdrawDelay-time.Since(t.missing))
+	default:
+		err = t.Config.SetBGP(nil)
 	}
 	settings, readErr := t.Config.ReadBGP()
 	if readErr == nil {
@@ -66,77 +71,15 @@ func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status,
 	return out, errors.Join(err, readErr)
 }
 
-// store stores the settings that apply now to a node with these labels.
-func (t *Task) store(ctx context.Context, nodeLabels map[string]string) error {
-	var errs []error
-	reject := func(u *unstructured.Unstructured, err error) {
-		t.Warn(ctx, kube.ReferenceTo(u), "Invalid", fmt.Sprintf("node %s does not use it: %v", t.Node, err))
-		errs = append(errs, fmt.Errorf("BGPConfiguration %s: %w", u.GetName(), err))
+// reject reports a configuration that this node cannot use.
+func (t *Task) reject(ctx context.Context, c datastore.BGPConfiguration, why error) state.Status {
+	out := state.Status{Again: retryInterval}
+	fix := "correct the field, or write the password to that file"
+	if t.Kubernetes != nil {
+		fix = "correct the field, or create the Secret in the namespace of the agents and list it in the value bgpSecrets of the chart"
+		about := kube.Reference{APIVersion: kube.GroupVersion.String(), Kind: string(datastore.BGPKind), Name: c.Name, UID: types.UID(c.UID)}
+		t.Kubernetes.Warn(ctx, about, "Invalid", fmt.Sprintf("node %s does not use it: %v; %s", t.Kubernetes.Node, why, fix))
 	}
-	selected, text := selectBGP(t.configurations.GetStore().List(), nodeLabels, reject)
-	// An invalid one may be meant for this node, which keeps its settings if no other selects it.
-	if selected == nil && len(errs) > 0 || t.last != nil && bytes.Equal(text, t.last) {
-		t.missing = time.Time{}
-		return errors.Join(errs...)
-	}
-	if selected == nil {
-		if t.missing.IsZero() {
-			t.missing = time.Now()
-		}
-		if time.Since(t.missing) < withdrawDelay {
-			return nil
-		}
-	}
-	t.missing = time.Time{}
-	switch err := t.Config.SetBGP(text); {
-	case err == nil:
-		t.last = append([]byte{}, text...)
-	case selected != nil:
-		reject(selected, err)
-	default:
-		return err
-	}
-	return errors.Join(errs...)
-}
-
-// selectBGP returns the first BGPConfiguration by name that selects a node with these labels, and its settings in the form of the key "bgp"
-// of underlayd.json; nil if none does. It calls reject for those that are invalid.
-func selectBGP(all []any, node map[string]string, reject func(*unstructured.Unstructured, error)) (selected *unstructured.Unstructured, settings json.RawMessage) {
-	slices.SortFunc(all, func(a, b any) int {
-		return strings.Compare(a.(*unstructured.Unstructured).GetName(), b.(*unstructured.Unstructured).GetName())
-	})
-	for _, o := range all {
-		u := o.(*unstructured.Unstructured)
-		nodes, settings, err := readBGP(u)
-		if err != nil {
-			reject(u, err)
-		} else if nodes.Matches(labels.Set(node)) {
-			return u, settings
-		}
-	}
-	return nil, nil
-}
-
-// readBGP returns which nodes a BGPConfiguration selects, and its settings.
-func readBGP(u *unstructured.Unstructured) (nodes labels.Selector, settings json.RawMessage, err error) {
-	var c struct {
-		Spec map[string]json.RawMessage `json:"spec"`
-	}
-	var selector metav1.LabelSelector // without labels it selects all nodes
-	text, err := u.MarshalJSON()
-	if err == nil {
-		err = json.Unmarshal(text, &c)
-	}
-	if given := c.Spec["nodeSelector"]; err == nil && given != nil {
-		err = json.Unmarshal(given, &selector)
-	}
-	if err == nil {
-		nodes, err = metav1.LabelSelectorAsSelector(&selector)
-	}
-	if err != nil {
-		return nil, nil, err
-	}
-	delete(c.Spec, "nodeSelector")
-	settings, err = json.Marshal(c.Spec)
-	return nodes, settings, err
+	out.Problem("BGPConfigurationNotApplied", fmt.Sprintf("this node keeps its last settings instead of BGPConfiguration %q: %v", c.Name, why), fix)
+	return out
 }

@@ -41,7 +41,7 @@ type Config struct {
 	Datastore *Datastore
 	// Containerd is the path of its socket; "" if it is not asked for containers.
 	Containerd string
-	// Dir has underlayd.json. Relative paths of passwords begin from it.
+	// Dir has underlayd.json, and the folders policies and secrets.
 	Dir string
 	// Interfaces and AcceptForwarded are those of routing.Config.
 	Interfaces      map[string]Interface
@@ -49,8 +49,6 @@ type Config struct {
 	// CNIConfDir has the network configurations of Kubernetes pods. If it is set, the agent chains the plugin underlay-networks after the
 	// primary network of the pods.
 	CNIConfDir string
-	// BGP is the key "bgp", or nil; see ReadBGP.
-	BGP *BGP
 	// PrimaryNetwork is the name in the datastore of the primary network of Kubernetes pods; "" if that is one of another project.
 	PrimaryNetwork string
 	// CNIBinDir has the plugins of Kubernetes pods. Only the cleanup of a node needs it.
@@ -69,7 +67,6 @@ type document struct {
 	AcceptForwarded bool                       `json:"acceptForwarded"`
 	CNIConfDir      string                     `json:"cniConfDir"`
 	PrimaryNetwork  string                     `json:"primaryNetwork"`
-	BGP             json.RawMessage            `json:"bgp"`
 }
 
 // Read reads a file. The default one may be missing. Errors in it are *ipam.FieldError with the path of the field, such as
@@ -89,7 +86,7 @@ func Read(path string) (Config, error) {
 	return c, err
 }
 
-// load reads the text of a file in dir, which relative paths of certificates and passwords begin from.
+// load reads the text of a file in dir, which relative paths of certificates begin from.
 func load(text []byte, dir string) (c Config, err error) {
 	var d document
 	if err := ipam.DecodeStrict(text, "", &d); err != nil {
@@ -118,9 +115,6 @@ func load(text []byte, dir string) (c Config, err error) {
 		return c, err
 	}
 	if c.Interfaces, err = loadInterfaces(d.Interfaces); err != nil {
-		return c, err
-	}
-	if c.BGP, err = loadBGP(d.BGP, dir); err != nil {
 		return c, err
 	}
 	if c.Containerd != "" && !filepath.IsAbs(c.Containerd) {

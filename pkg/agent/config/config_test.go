@@ -5,20 +5,15 @@ import (
 	"fmt"
 	"io/fs"
 	"log/slog"
-	"maps"
 	"net/netip"
 	"os"
 	"path/filepath"
-	"reflect"
 	"regexp"
-	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/google/go-cmp/cmp"
 	"github.com/google/go-cmp/cmp/cmpopts"
-	"sigs.k8s.io/yaml"
 
 	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/datastore"
@@ -65,14 +60,6 @@ func TestLoad(t *testing.T) {
 		{`{"node":"n1","datastore":{"embedded":{"dataDir":"/e","listen":"0.0.0.0:2379","advertise":"n1:2379","tls":{"caFile":"ca","certFile":"c","keyFile":"k"}}}}`, with(func(c *Config) {
 			c.Datastore = &Datastore{Embedded: &etcd.ServerConfig{DataDir: "/e", Listen: "0.0.0.0:2379", Advertise: "n1:2379",
 				CertFile: "/conf/c", KeyFile: "/conf/k", ClientCAFile: "/conf/ca"}}
-		})},
-		{`{"node":"n1","bgp":{"localASN":65101,"bfd":"300ms"}}`, with(func(c *Config) {
-			c.BGP = &BGP{AS: 65101, Routers: []BGPRouter{{}}, HoldTime: 9 * time.Second, GracefulRestart: 2 * time.Minute, BFD: 300 * time.Millisecond, Announce: []netip.Prefix{}}
-		})},
-		{`{"node":"n1","bgp":{"localASN":4200000000,"peers":[{"address":"::ffff:192.0.2.1","peerASN":65001,"passwordFile":"p","ttlSecurity":true},{"gateway":true,"passwordFile":"/p"},{"interface":"eth2"}],
-			"communities":["65001:100"],"holdTime":"1m30s","gracefulRestart":"0s","announce":["203.0.113.1/28"]}}`, with(func(c *Config) {
-			c.BGP = &BGP{AS: 4200000000, Routers: []BGPRouter{{Address: netip.MustParseAddr("192.0.2.1"), AS: 65001, PasswordFile: "/conf/p", TTLSecurity: true}, {PasswordFile: "/p"}, {Interface: "eth2"}},
-				Communities: []uint32{65001<<16 | 100}, HoldTime: 90 * time.Second, Announce: []netip.Prefix{netip.MustParsePrefix("203.0.113.0/28")}}
 		})},
 		{`{"datastore":{"kubernetes":{"kubeconfig":"/k","namespace":"ns"}}}`, with(func(c *Config) {
 			c.Node = datastore.NodeID(strings.ToLower(host))
@@ -124,19 +111,6 @@ func TestLoadErrors(t *testing.T) {
 		{`{"interfaces":{"lan":{"match":"eth["}}}`, `interfaces.lan.match: "eth[" is not a regular expression`},
 		{`{"interfaces":{"lan":{"reaches":"192.0.2"}}}`, `interfaces.lan.reaches: "192.0.2" is not an IP address`},
 		{`{"interfaces":{"lan":{"reaches":"fe80::1%eth0"}}}`, `interfaces.lan.reaches: "fe80::1%eth0" is not an IP address`},
-		{`{"bgp":{}}`, "bgp.localASN: is missing"},
-		{`{"bgp":{"asn":65101}}`, `bgp.asn: unknown key (value 65101)`},
-		{`{"bgp":{"localASN":-1}}`, "bgp.localASN: "},
-		{`{"bgp":{"localASN":65101,"peers":[{"gateway":true},{}]}}`, "bgp.peers[1]: needs exactly one of"},
-		{`{"bgp":{"localASN":65101,"peers":[{"gateway":true,"interface":"eth1"}]}}`, "bgp.peers[0]: needs exactly one of"},
-		{`{"bgp":{"localASN":65101,"peers":[{"address":"fe80::1"}]}}`, `bgp.peers[0].address: "fe80::1" is not the IP address of a router; one with a link-local address is set by "interface"`},
-		{`{"bgp":{"localASN":65101,"peers":[{"peer":"192.0.2.1"}]}}`, "bgp.peers[0].peer: unknown key"},
-		{`{"bgp":{"localASN":65101,"communities":["65001:100","65536:1"]}}`, `bgp.communities[1]: "65536:1" is not a community`},
-		{`{"bgp":{"localASN":65101,"holdTime":"1s"}}`, `bgp.holdTime: "1s" is not a duration from 3s`},
-		{`{"bgp":{"localASN":65101,"gracefulRestart":"2h"}}`, `bgp.gracefulRestart: "2h" is not a duration from 0s to 1h8m15s`},
-		{`{"bgp":{"localASN":65101,"bfd":"10ms"}}`, `bgp.bfd: "10ms" is not a duration from 100ms to 1m0s in whole units of 1ms`},
-		{`{"bgp":{"localASN":65101,"bfd":"300ms","peers":[{"gateway":true,"ttlSecurity":true}]}}`, `bgp.peers[0].ttlSecurity: cannot be used with "bfd"`},
-		{`{"bgp":{"localASN":65101,"announce":["203.0.113.1"]}}`, `bgp.announce[0]: "203.0.113.1" is not a prefix`},
 		{`{"datastore":{}}`, "datastore: has to be one of"},
 		{`{"datastore":{"etcd":{},"embedded":{}}}`, "datastore: has to be one of"},
 		{`{"datastore":{"consul":{}}}`, "datastore.consul: unknown key"},
@@ -192,81 +166,6 @@ func TestExposed(t *testing.T) {
 	}
 }
 
-// TestBGPSchema: the resource definition of BGPConfiguration has all keys of "bgp".
-func TestBGPSchema(t *testing.T) {
-	t.Parallel()
-	text, err := os.ReadFile("../../../conf/kubernetes/chart/templates/crds.yaml")
-	if err != nil {
-		t.Fatal(err)
-	}
-	documents := strings.Split(string(text), "\n---\n")
-	type properties map[string]struct {
-		Properties map[string]any
-		Items      struct{ Properties map[string]any }
-	}
-	var d struct {
-		Spec struct {
-			Versions []struct {
-				Schema struct {
-					OpenAPIV3Schema struct {
-						Properties struct {
-							Spec struct{ Properties properties }
-						}
-					}
-				}
-			}
-		}
-	}
-	i := slices.IndexFunc(documents, func(d string) bool { return strings.Contains(d, "kind: BGPConfiguration\n") })
-	if err := yaml.Unmarshal([]byte(documents[i]), &d); err != nil {
-		t.Fatal(err)
-	}
-	spec := d.Spec.Versions[0].Schema.OpenAPIV3Schema.Properties.Spec.Properties
-	delete(spec, "nodeSelector")
-	for _, c := range []struct {
-		document any
-		got      []string
-	}{{bgpDocument{}, slices.Sorted(maps.Keys(spec))}, {routerDocument{}, slices.Sorted(maps.Keys(spec["peers"].Items.Properties))}} {
-		var want []string
-		for f := range reflect.TypeOf(c.document).Fields() {
-			want = append(want, f.Tag.Get("json"))
-		}
-		if slices.Sort(want); !slices.Equal(c.got, want) {
-			t.Errorf("fields %q, want %q", c.got, want)
-		}
-	}
-}
-
-// TestSetBGP: what SetBGP stores applies, unless underlayd.json has settings or the new ones are invalid.
-func TestSetBGP(t *testing.T) {
-	t.Parallel()
-	c := Config{DataDir: t.TempDir(), Dir: "/conf"}
-	check := func(as uint32) {
-		t.Helper()
-		if b, err := c.ReadBGP(); err != nil || (b == nil) != (as == 0) || b != nil && b.AS != as {
-			t.Errorf("%+v, %v; want AS %d", b, err, as)
-		}
-	}
-	check(0)
-	if err := c.SetBGP([]byte(`{"localASN": 65101}`)); err != nil {
-		t.Fatal(err)
-	}
-	check(65101)
-	if err := c.SetBGP([]byte(`{"localASN": 65102, "bfd": "never"}`)); err == nil || !strings.Contains(err.Error(), "bgp.bfd: ") {
-		t.Errorf("invalid settings: %v", err)
-	}
-	check(65101)
-	c.BGP = &BGP{AS: 65103}
-	check(65103)
-	c.BGP = nil
-	for range 2 {
-		if err := c.SetBGP(nil); err != nil {
-			t.Fatal(err)
-		}
-		check(0)
-	}
-}
-
 func TestCheckFiles(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
@@ -279,7 +178,6 @@ func TestCheckFiles(t *testing.T) {
 		`{"api":{"listen":"192.0.2.1:9141","tls":{"caFile":"ca.pem","certFile":"n1.pem","keyFile":"n1.key"}}}`:                           "",
 		`{"api":{"listen":"192.0.2.1:9141","tls":{"caFile":"ca.pem","certFile":"n1.pem","keyFile":"n2.key"}}}`:                           "api.tls.certFile: ",
 		`{"api":{"listen":"192.0.2.1:9141","tls":{"caFile":"ca.key","certFile":"n1.pem","keyFile":"n1.key"}}}`:                           "ca.key has no certificate",
-		`{"bgp":{"localASN":65101,"peers":[{"gateway":true},{"interface":"eth1","passwordFile":"n1.pem"}]}}`:                             "bgp.peers[1].passwordFile: ",
 		`{"node":"n1","datastore":{"etcd":{` + endpoints + `,"caFile":"ca.pem"}}}`:                                                       "",
 		`{"node":"n1","datastore":{"etcd":{` + endpoints + `,"caFile":"nosuch.pem"}}}`:                                                   "datastore.etcd.caFile: open ",
 		`{"node":"n1","datastore":{"embedded":{"dataDir":"/e","listen":"n1:1","tls":{"caFile":"ca.pem","certFile":"x","keyFile":"x"}}}}`: "datastore.embedded.tls.certFile: open ",

@@ -4,7 +4,6 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/json"
-	"fmt"
 	"log/slog"
 	"os"
 	"path/filepath"
@@ -91,15 +90,8 @@ func (t TLS) Server(path string, log *slog.Logger) (*tls.Config, error) {
 	}}, nil
 }
 
-// CheckFiles returns the error of the first file of certificates or passwords that cannot be used.
+// CheckFiles returns the error of the first file of certificates that cannot be used.
 func (c Config) CheckFiles() error {
-	if c.BGP != nil {
-		for i, r := range c.BGP.Routers {
-			if _, err := r.Password(); err != nil {
-				return ipam.FieldErrorf(fmt.Sprintf("bgp.peers[%d].passwordFile", i), "%v", err)
-			}
-		}
-	}
 	files := map[string]TLS{"api.tls": c.APITLS}
 	if d := c.Datastore; d != nil && d.Etcd != nil {
 		files["datastore.etcd"] = TLS{d.Etcd.CAFile, d.Etcd.CertFile, d.Etcd.KeyFile}

@@ -15,6 +15,7 @@ import (
 	"github.com/underlay-cni/underlay/pkg/acd"
 	"github.com/underlay-cni/underlay/pkg/agent/containerd"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
+	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
 	"github.com/underlay-cni/underlay/pkg/rtnl"
 )
 
@@ -101,26 +102,33 @@ func (t *Task) status(ctx context.Context, now *state.Snapshot) (out state.Statu
 	t.mu.Lock()
 	duplicates := maps.Clone(t.duplicates)
 	t.mu.Unlock()
-	out.Again = maxInterval
+	out.Again, out.Conflicts = maxInterval, &state.Conflicts{}
 	for _, d := range duplicates {
 		out.Again = min(out.Again, max(minInterval, time.Until(d.due)))
 	}
 	names := namer{read: t.Containerd, last: t.names, used: make(map[string]string)}
 	for _, a := range now.Ledger.Attachments {
 		for _, addr := range a.Addresses {
-			if b, ok := foreignBlock(now, a, addr); ok {
-				who, host := names.of(ctx, a), hostname(now, b.Node)
-				text := fmt.Sprintf("%s has the address %s, which belongs to host %s", who, addr, host)
+			b, foreign := foreignBlock(now, a, addr)
+			d, duplicated := duplicates[addressOf{a.Attachment, addr}]
+			if !foreign && !duplicated {
+				continue
+			}
+			c := v1alpha1.AddressConflict{Address: v1alpha1.IP(addr.String()), Network: a.Attachment.Network, UsedBy: names.of(ctx, a),
+				OtherMAC: v1alpha1.MAC(d.mac)}
+			if foreign {
+				c.OtherNode = hostname(now, b.Node)
+				text := fmt.Sprintf("%s has the address %s, which belongs to host %s", c.UsedBy, addr, c.OtherNode)
 				if b.CIDR.IsSingleIP() && b.InUse && b.Owner != "" {
 					text += " and is used there by " + owner(b.Owner)
 				}
-				out.Problem("DuplicateAddress", text, fmt.Sprintf("restart %s, so that it gets another address", who))
-			} else if d, ok := duplicates[addressOf{a.Attachment, addr}]; ok {
+				out.Problem("DuplicateAddress", text, fmt.Sprintf("restart %s, so that it gets another address", c.UsedBy))
+			} else {
 				out.Problem("DuplicateAddress",
-					fmt.Sprintf("%s has the address %s on network %s, which the machine with the MAC address %s uses, too",
-						names.of(ctx, a), addr, a.Attachment.Network, d.mac),
+					fmt.Sprintf("%s has the address %s on network %s, which the machine with the MAC address %s uses, too", c.UsedBy, addr, c.Network, d.mac),
 					"find that MAC address on the switch, and stop one of the two; then keep the address out of the range or of DHCP")
 			}
+			out.Conflicts.Addresses = append(out.Conflicts.Addresses, c)
 		}
 	}
 	t.names = names.used

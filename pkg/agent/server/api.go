@@ -58,8 +58,8 @@ type APIConfig struct {
 	Registry *prometheus.Registry
 	// Pending returns the servers and tasks of the agent that are not ready.
 	Pending func() []string
-	// Routing and BGP ask the kernel and the sessions when a client wants to know, so snapshots do not have them. Routing is nil for an
-	// agent without a datastore, and BGP if the node never announces routes.
+	// Routing and BGP ask the kernel and the sessions when a client wants to know, so snapshots do not have them. Both are nil for an
+	// agent without a datastore.
 	Routing Routing
 	BGP     BGP
 }
@@ -174,7 +174,7 @@ func (s *API) handler() http.Handler {
 	mux.HandleFunc("GET /v1/bgp", func(w http.ResponseWriter, r *http.Request) {
 		status := s.bgp(r.Context())
 		if status == nil {
-			write(w, http.StatusNotFound, api.Error{Error: `this node announces no routes by BGP; set "bgp" in underlayd.json or, on Kubernetes, create a BGPConfiguration that selects the node`})
+			write(w, http.StatusNotFound, api.Error{Error: "this node announces no routes by BGP; create a BGPConfiguration that selects it"})
 			return
 		}
 		write(w, http.StatusOK, status)

@@ -177,7 +177,7 @@ func TestAPI(t *testing.T) {
 		"/v1/events?after=x":   `400 {"error":"after: \"x\" is not a sequence number"}`,
 		"/v1/events?follow=no": `400 {"error":"follow: \"no\" is neither true nor false"}`,
 		"/v1/nosuch":           "404 ",
-		"/v1/bgp":              `404 {"error":"this node announces no routes by BGP; set \"bgp\" in underlayd.json or`,
+		"/v1/bgp":              `404 {"error":"this node announces no routes by BGP; create a BGPConfiguration`,
 		"/metrics":             `underlay_addresses{pool="lan",state="allocated"} 1`,
 	} {
 		r, err := web.Get("http://agent" + path)

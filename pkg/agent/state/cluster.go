@@ -26,6 +26,8 @@ type Cluster struct {
 	Pools    []datastore.Pool
 	Networks []datastore.Network
 	Nodes    []datastore.Node
+	// BGPConfigurations are sorted by name; nil until they have been listed.
+	BGPConfigurations []datastore.BGPConfiguration
 	// OwnBlocks are the records of the blocks that this node holds; nil until they have been listed.
 	OwnBlocks []datastore.Block
 	// OwnState has the state of this node, if the datastore has one; nil until it has been read.
@@ -55,6 +57,7 @@ func (s *Store) followCluster(ctx context.Context) {
 	changed := r.cache.Subscribe()
 	r.cache.SelectBlocks("own", datastore.Selector{Node: s.conf.Node})
 	r.cache.SelectNodeStates("own", datastore.Selector{Name: string(s.conf.Node)})
+	r.cache.SelectBGPConfigurations()
 	var running sync.WaitGroup
 	defer running.Wait()
 	running.Go(func() { _ = r.cache.Run(ctx) })
@@ -88,7 +91,8 @@ func (r *clusterReader) read() Cluster {
 	state, _ := r.cache.NodeStates(datastore.Selector{Name: string(r.conf.Node)})
 	changed := update(&c.CacheStatus, status, clusterParts) | replace(&c.OwnBlocks, own, OwnBlocks) |
 		replace(&c.Pools, r.cache.Pools(), Pools) | replace(&c.Networks, r.cache.Networks(), Networks) |
-		replace(&c.Nodes, r.cache.Nodes(), Nodes) | replace(&c.OwnState, state, OwnState)
+		replace(&c.Nodes, r.cache.Nodes(), Nodes) | replace(&c.OwnState, state, OwnState) |
+		replace(&c.BGPConfigurations, r.cache.BGPConfigurations(), BGPConfigurations)
 	if blocks := r.blocksOf("segments", segmentPools(last.Ledger.Contents)); !maps.EqualFunc(c.SegmentBlocks, blocks, same) {
 		c.SegmentBlocks, changed = blocks, changed|SegmentBlocks
 	}

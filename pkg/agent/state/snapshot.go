@@ -34,7 +34,7 @@ type Snapshot struct {
 	Results
 
 	// Pending has the names of the tasks that are not ready, and Problems what all tasks report. Both are in the order
-	// of the tasks. Their changes cause no Sync.
+	// of the tasks. A change of Pending causes no Sync.
 	Pending  []string
 	Problems []api.Problem
 
@@ -67,25 +67,29 @@ const (
 	Interfaces // Host, but for the host ends of containers; also routes to subnets, which it does not have
 	HostEnds   // the host ends of containers in Host
 
-	Pools         // Cluster.Pools
-	Networks      // Cluster.Networks
-	Nodes         // Cluster.Nodes
-	OwnBlocks     // Cluster.OwnBlocks
-	OwnState      // Cluster.OwnState
-	SegmentBlocks // Cluster.SegmentBlocks
-	Routed        // Cluster.Topology
-	Sources       // Cluster.VXLANSources
+	Pools             // Cluster.Pools
+	Networks          // Cluster.Networks
+	Nodes             // Cluster.Nodes
+	BGPConfigurations // Cluster.BGPConfigurations
+	OwnBlocks         // Cluster.OwnBlocks
+	OwnState          // Cluster.OwnState
+	SegmentBlocks     // Cluster.SegmentBlocks
+	Routed            // Cluster.Topology
+	Sources           // Cluster.VXLANSources
 
 	MembershipResult
 	RangesResult
 	ReadinessResult
 	NodeResult
 	BGPResult
+	SessionsResult
+	ConflictsResult
 	RoutingResult
 	SegmentsResult
 	FirewallResult
 	PoliciesResult
 	CNIConfResult
+	TaskProblems // Problems
 
 	// Wake has no field: the task has asked for this Sync; see Starter.
 	Wake
@@ -97,7 +101,7 @@ const (
 
 	ledgerParts  = Attachments | LedgerBlocks | NetworkStates | Pods | Drained
 	hostParts    = Interfaces | HostEnds
-	clusterParts = Pools | Networks | Nodes | OwnBlocks | OwnState | SegmentBlocks | Routed | Sources
+	clusterParts = Pools | Networks | Nodes | BGPConfigurations | OwnBlocks | OwnState | SegmentBlocks | Routed | Sources
 )
 
 // Has reports whether p has any of some parts.
@@ -111,6 +115,8 @@ type Results struct {
 	Readiness  *Readiness
 	Node       *Node
 	BGP        *BGP
+	Sessions   *Sessions
+	Conflicts  *Conflicts
 	Routing    *Routing
 	Segments   *Segments
 	Firewall   *Firewall
@@ -125,6 +131,8 @@ func (r *Results) merge(from Results) Part {
 		take(&r.Readiness, from.Readiness, ReadinessResult) |
 		take(&r.Node, from.Node, NodeResult) |
 		take(&r.BGP, from.BGP, BGPResult) |
+		take(&r.Sessions, from.Sessions, SessionsResult) |
+		take(&r.Conflicts, from.Conflicts, ConflictsResult) |
 		take(&r.Routing, from.Routing, RoutingResult) |
 		take(&r.Segments, from.Segments, SegmentsResult) |
 		take(&r.Firewall, from.Firewall, FirewallResult) |
@@ -175,6 +183,18 @@ type Node struct {
 type BGP struct {
 	// Settings of the BGPConfiguration that selects this node; nil if none does.
 	Settings *config.BGP
+}
+
+// Sessions is the result of package bgp.
+type Sessions struct {
+	// BGP is nil if the node has no settings for it.
+	BGP *v1alpha1.NodeBGP
+}
+
+// Conflicts is the result of package conflicts.
+type Conflicts struct {
+	// Addresses of containers that are not theirs alone, in the order of the ledger.
+	Addresses []v1alpha1.AddressConflict
 }
 
 // Routing is the result of package routing.

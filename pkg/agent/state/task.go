@@ -234,12 +234,15 @@ func (r *runner) report(status Status, err error) {
 	// Results may be large, so they are compared without the lock. Only this task writes its own.
 	last := r.store.Snapshot().Results
 	changed := last.merge(status.Results)
-	r.store.publish(func(next *Snapshot) Part {
+	r.store.publish(func(next *Snapshot) (parts Part) {
+		if !slices.Equal(r.problems, problems) && !r.On.Has(TaskProblems) { // its own errors must not end its backoff
+			parts = TaskProblems
+		}
 		r.ready, r.problems = r.ready || !status.Pending, problems
 		r.store.summarize(next)
-		if changed == 0 {
-			return 0
+		if changed != 0 {
+			parts |= next.merge(status.Results)
 		}
-		return next.merge(status.Results)
+		return parts
 	})
 }

@@ -107,11 +107,23 @@ type BGPPeer struct {
 	// +optional
 	PeerASN ASN `json:"peerASN,omitempty"`
 
-	// PasswordFile is a key of the Secret underlayd in the namespace of the agents.
+	// PasswordSecretRef has the password of the session (TCP MD5, RFC 2385). Without it, there is none.
 	// +optional
-	PasswordFile string `json:"passwordFile,omitempty"`
+	PasswordSecretRef *SecretKeyRef `json:"passwordSecretRef,omitempty"`
 
-	// TTLSecurity drops packets that another router has forwarded (RFC 5082).
+	// TTLSecurity drops packets that another router has forwarded (RFC 5082). The router needs the same setting.
 	// +optional
 	TTLSecurity bool `json:"ttlSecurity,omitempty"`
+}
+
+// SecretKeyRef names a value that agents read from the file /etc/underlay/secrets/NAME/KEY. On Kubernetes, it is a key of a
+// Secret in the namespace of the agents, which the value bgpSecrets of the chart lists.
+type SecretKeyRef struct {
+	// Name of the Secret.
+	Name Name `json:"name"`
+
+	// Key in the Secret.
+	// +kubebuilder:validation:MaxLength=253
+	// +kubebuilder:validation:Pattern=`^[-_a-zA-Z0-9][-._a-zA-Z0-9]*$`
+	Key string `json:"key"`
 }

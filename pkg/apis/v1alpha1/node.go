@@ -64,6 +64,11 @@ type VTEP struct {
 // +kubebuilder:resource:scope=Cluster,categories=underlay
 // +kubebuilder:subresource:status
 // +kubebuilder:metadata:annotations={"helm.sh/resource-policy=keep","argocd.argoproj.io/sync-options=Prune=false"}
+// +kubebuilder:printcolumn:name=Hostname,type=string,JSONPath=`.status.hostname`
+// +kubebuilder:printcolumn:name=Problems,type=integer,JSONPath=`.status.problemCount`
+// +kubebuilder:printcolumn:name=Reason,type=string,JSONPath=`.status.problems[0].reason`
+// +kubebuilder:printcolumn:name=BGP,type=string,JSONPath=`.status.bgp.established`
+// +kubebuilder:printcolumn:name=Message,type=string,JSONPath=`.status.problems[0].message`,priority=1
 // +kubebuilder:printcolumn:name=Age,type=date,JSONPath=`.metadata.creationTimestamp`
 type NodeState struct {
 	metav1.TypeMeta `json:",inline"`
@@ -92,8 +97,32 @@ type NodeStateSpec struct {
 	Epoch int64 `json:"epoch"`
 }
 
-// NodeStateStatus is written by the agent of the node.
+// NodeStateStatus is written by the agent of the node, when it changes. While the agent does not run, it stays as it was.
 type NodeStateStatus struct {
+	// Hostname is only displayed.
+	// +optional
+	Hostname string `json:"hostname,omitempty"`
+
+	// ProblemCount is the number of things on the node that an administrator has to correct.
+	// +optional
+	ProblemCount int32 `json:"problemCount"`
+
+	// Problems has the first 16 of them. The command "underlayctl status" on the node prints all.
+	// +kubebuilder:validation:MaxItems=16
+	// +listType=atomic
+	// +optional
+	Problems []NodeProblem `json:"problems,omitempty"`
+
+	// Conflicts has the first 16 addresses of containers on the node that are not theirs alone. Each is a problem, too.
+	// +kubebuilder:validation:MaxItems=16
+	// +listType=atomic
+	// +optional
+	Conflicts []AddressConflict `json:"conflicts,omitempty"`
+
+	// BGP is set if a BGPConfiguration applies to the node.
+	// +optional
+	BGP *NodeBGP `json:"bgp,omitempty"`
+
 	// Networks says for each network whether a pod would start on the node.
 	// +listType=map
 	// +listMapKey=name
@@ -124,4 +153,75 @@ type NodeNetwork struct {
 	// cannot change in a running pod.
 	// +optional
 	OutdatedPods int32 `json:"outdatedPods,omitempty"`
+}
+
+// NodeProblem is something on a node that an administrator has to correct.
+type NodeProblem struct {
+	// Reason is the kind of the problem, such as DuplicateAddress.
+	Reason string `json:"reason"`
+
+	// Message says what is wrong.
+	// +kubebuilder:validation:MaxLength=1024
+	Message string `json:"message"`
+
+	// Fix says what to do.
+	// +kubebuilder:validation:MaxLength=1024
+	Fix string `json:"fix"`
+}
+
+// AddressConflict is an address of a container that another machine uses, or that belongs to another node.
+type AddressConflict struct {
+	// Address of the container.
+	Address IP `json:"address"`
+
+	// Network of the container.
+	Network string `json:"network"`
+
+	// UsedBy is the container, such as "pod shop/db" or "container web".
+	UsedBy string `json:"usedBy"`
+
+	// OtherMAC is the MAC address of the machine that uses the address, too.
+	// +optional
+	OtherMAC MAC `json:"otherMAC,omitempty"`
+
+	// OtherNode is the hostname of the node whose block has the address.
+	// +optional
+	OtherNode string `json:"otherNode,omitempty"`
+}
+
+// NodeBGP has the BGP sessions of a node.
+type NodeBGP struct {
+	// LocalASN is the AS number of the node.
+	LocalASN ASN `json:"localASN"`
+
+	// Established says how many of the sessions are established, such as "1/2".
+	Established string `json:"established"`
+
+	// Drained is true while the node announces no routes, after "underlayctl node drain".
+	// +optional
+	Drained bool `json:"drained,omitempty"`
+
+	// Sessions has the first 64 sessions.
+	// +kubebuilder:validation:MaxItems=64
+	// +listType=atomic
+	// +optional
+	Sessions []BGPSession `json:"sessions,omitempty"`
+}
+
+// BGPSession is the state of the session to a router.
+type BGPSession struct {
+	// Peer is the address of the router or, while that is not known, its interface or "default gateway".
+	Peer string `json:"peer"`
+
+	// PeerASN is the AS number of the router, if it is known.
+	// +optional
+	PeerASN ASN `json:"peerASN,omitempty"`
+
+	// Established is true while the session is.
+	Established bool `json:"established"`
+
+	// Message says why the session is not established, or what it lacks, and what to do.
+	// +kubebuilder:validation:MaxLength=1024
+	// +optional
+	Message string `json:"message,omitempty"`
 }

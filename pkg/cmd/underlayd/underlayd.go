@@ -4,7 +4,7 @@
 // On many hosts it claims blocks of the cluster's pools for its node, and routes to those of others.
 //
 // Containers do not depend on it: it may be stopped, restarted and upgraded at any time, and what it has written to the kernel stays. Only
-// the routes that it announces by BGP expire: routers drop them when it is away for longer than bgp.gracefulRestart.
+// the routes that it announces by BGP expire: routers drop them when it is away for longer than gracefulRestart.
 package main
 
 import (
@@ -117,7 +117,7 @@ func (a *app) rootCommand() *cobra.Command {
 func (a *app) checkCommand() *cobra.Command {
 	return &cobra.Command{
 		Use:   "check",
-		Short: "Check the configuration, and the certificates and passwords that it names",
+		Short: "Check the configuration, and the certificates that it names",
 		Args:  cobra.NoArgs,
 		RunE: func(*cobra.Command, []string) error {
 			c, err := config.Read(a.file)

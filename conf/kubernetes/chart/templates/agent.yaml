@@ -50,18 +50,21 @@ spec:
           resources: {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
             - {name: config, mountPath: /etc/underlay}
+            {{- range $i, $name := .Values.bgpSecrets }}
+            - {name: secret-{{ $i }}, mountPath: /etc/underlay/secrets/{{ $name }}}
+            {{- end }}
             - {name: run, mountPath: /run}
             - {name: state, mountPath: /var/lib/underlay}
             - {name: log, mountPath: /var/log/underlay}
             - {name: cni-bin, mountPath: {{ .Values.cniBinDir }}}
             - {name: cni-conf, mountPath: {{ .Values.cniConfDir }}}
       volumes:
-        # The Secret has the passwords that BGPConfigurations name, if any.
         - name: config
-          projected:
-            sources:
-              - downwardAPI: {items: [{path: underlayd.json, fieldRef: {fieldPath: "metadata.annotations['underlay-cni.github.io/underlayd.json']"}}]}
-              - secret: {name: underlayd, optional: true}
+          downwardAPI: {items: [{path: underlayd.json, fieldRef: {fieldPath: "metadata.annotations['underlay-cni.github.io/underlayd.json']"}}]}
+        # The passwords that BGPConfigurations name. The kubelet keeps them up to date, so the agents may read no Secret of the API.
+        {{- range $i, $name := .Values.bgpSecrets }}
+        - {name: secret-{{ $i }}, secret: {secretName: {{ quote $name }}, optional: true}}
+        {{- end }}
         # The ledger and the sockets. The agent finds network namespaces and eBPF programs through /proc/1/root: mounts are propagated only from
         # shared ones, which hosts without systemd do not have.
         - {name: run, hostPath: {path: /run}}

@@ -198,10 +198,24 @@ spec:
                       maxLength: 127
                       pattern: ^[^/:\s\x00]+$
                       type: string
-                    passwordFile:
-                      description: PasswordFile is a key of the Secret underlayd in
-                        the namespace of the agents.
-                      type: string
+                    passwordSecretRef:
+                      description: PasswordSecretRef has the password of the session
+                        (TCP MD5, RFC 2385). Without it, there is none.
+                      properties:
+                        key:
+                          description: Key in the Secret.
+                          maxLength: 253
+                          pattern: ^[-_a-zA-Z0-9][-._a-zA-Z0-9]*$
+                          type: string
+                        name:
+                          description: Name of the Secret.
+                          maxLength: 63
+                          pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                          type: string
+                      required:
+                      - key
+                      - name
+                      type: object
                     peerASN:
                       description: PeerASN is the AS number of the router. Without
                         it, any is accepted.
@@ -211,7 +225,7 @@ spec:
                       type: integer
                     ttlSecurity:
                       description: TTLSecurity drops packets that another router has
-                        forwarded (RFC 5082).
+                        forwarded (RFC 5082). The router needs the same setting.
                       type: boolean
                   type: object
                   x-kubernetes-validations:
@@ -1965,6 +1979,22 @@ spec:
   scope: Cluster
   versions:
   - additionalPrinterColumns:
+    - jsonPath: .status.hostname
+      name: Hostname
+      type: string
+    - jsonPath: .status.problemCount
+      name: Problems
+      type: integer
+    - jsonPath: .status.problems[0].reason
+      name: Reason
+      type: string
+    - jsonPath: .status.bgp.established
+      name: BGP
+      type: string
+    - jsonPath: .status.problems[0].message
+      name: Message
+      priority: 1
+      type: string
     - jsonPath: .metadata.creationTimestamp
       name: Age
       type: date
@@ -2006,8 +2036,102 @@ spec:
             - epoch
             type: object
           status:
-            description: NodeStateStatus is written by the agent of the node.
+            description: NodeStateStatus is written by the agent of the node, when
+              it changes. While the agent does not run, it stays as it was.
             properties:
+              bgp:
+                description: BGP is set if a BGPConfiguration applies to the node.
+                properties:
+                  drained:
+                    description: Drained is true while the node announces no routes,
+                      after "underlayctl node drain".
+                    type: boolean
+                  established:
+                    description: Established says how many of the sessions are established,
+                      such as "1/2".
+                    type: string
+                  localASN:
+                    description: LocalASN is the AS number of the node.
+                    format: int64
+                    maximum: 4294967295
+                    minimum: 1
+                    type: integer
+                  sessions:
+                    description: Sessions has the first 64 sessions.
+                    items:
+                      description: BGPSession is the state of the session to a router.
+                      properties:
+                        established:
+                          description: Established is true while the session is.
+                          type: boolean
+                        message:
+                          description: Message says why the session is not established,
+                            or what it lacks, and what to do.
+                          maxLength: 1024
+                          type: string
+                        peer:
+                          description: Peer is the address of the router or, while
+                            that is not known, its interface or "default gateway".
+                          type: string
+                        peerASN:
+                          description: PeerASN is the AS number of the router, if
+                            it is known.
+                          format: int64
+                          maximum: 4294967295
+                          minimum: 1
+                          type: integer
+                      required:
+                      - established
+                      - peer
+                      type: object
+                    maxItems: 64
+                    type: array
+                    x-kubernetes-list-type: atomic
+                required:
+                - established
+                - localASN
+                type: object
+              conflicts:
+                description: Conflicts has the first 16 addresses of containers on
+                  the node that are not theirs alone. Each is a problem, too.
+                items:
+                  description: AddressConflict is an address of a container that another
+                    machine uses, or that belongs to another node.
+                  properties:
+                    address:
+                      description: Address of the container.
+                      maxLength: 45
+                      type: string
+                      x-kubernetes-validations:
+                      - message: must be an IP address such as 192.0.2.1
+                        rule: isIP(self)
+                    network:
+                      description: Network of the container.
+                      type: string
+                    otherMAC:
+                      description: OtherMAC is the MAC address of the machine that
+                        uses the address, too.
+                      pattern: ^[0-9a-fA-F]{2}(:[0-9a-fA-F]{2}){5}$
+                      type: string
+                    otherNode:
+                      description: OtherNode is the hostname of the node whose block
+                        has the address.
+                      type: string
+                    usedBy:
+                      description: UsedBy is the container, such as "pod shop/db"
+                        or "container web".
+                      type: string
+                  required:
+                  - address
+                  - network
+                  - usedBy
+                  type: object
+                maxItems: 16
+                type: array
+                x-kubernetes-list-type: atomic
+              hostname:
+                description: Hostname is only displayed.
+                type: string
               networks:
                 description: Networks says for each network whether a pod would start
                   on the node.
@@ -2050,6 +2174,37 @@ spec:
                 x-kubernetes-list-map-keys:
                 - name
                 x-kubernetes-list-type: map
+              problemCount:
+                description: ProblemCount is the number of things on the node that
+                  an administrator has to correct.
+                format: int32
+                type: integer
+              problems:
+                description: Problems has the first 16 of them. The command "underlayctl
+                  status" on the node prints all.
+                items:
+                  description: NodeProblem is something on a node that an administrator
+                    has to correct.
+                  properties:
+                    fix:
+                      description: Fix says what to do.
+                      maxLength: 1024
+                      type: string
+                    message:
+                      description: Message says what is wrong.
+                      maxLength: 1024
+                      type: string
+                    reason:
+                      description: Reason is the kind of the problem, such as DuplicateAddress.
+                      type: string
+                  required:
+                  - fix
+                  - message
+                  - reason
+                  type: object
+                maxItems: 16
+                type: array
+                x-kubernetes-list-type: atomic
             type: object
         required:
         - spec
