@@ -354,16 +354,21 @@ test-debian: root packages ## tests of guard on the stock kernels of Debian 12 a
 HELM ?= helm
 
 .PHONY: manifest
-manifest: ## conf/kubernetes/underlay.yaml and crds/npwg.yaml, which are the Helm chart with its defaults (HELM=path)
-	@chart=$$($(HELM) template underlay conf/kubernetes/chart --namespace underlay --kube-version 1.37)
+manifest: ## conf/kubernetes/underlay.yaml, scheduling.yaml and crds/npwg.yaml, which are the Helm chart with its defaults (HELM=path)
+	@chart=$$($(HELM) template underlay conf/kubernetes/chart --namespace underlay --kube-version 1.37 \
+		--api-versions admissionregistration.k8s.io/v1/MutatingAdmissionPolicy)
 	# Prints the objects whose template matches an expression of awk.
 	objects() { awk '/^---$$/ { next } /^# Source: / { wanted = '"$$1"'; if (wanted) print "---" } wanted' <<<"$$chart"; }
 	npwg='/\/(multinetworkpolicies|networkattachmentdefinitions).yaml$$/'
 	{
 		echo '# The Helm chart with its defaults, by `make manifest`. The definitions of the resources are in crds.'
 		printf 'apiVersion: v1\nkind: Namespace\nmetadata:\n  name: underlay\n  labels: {pod-security.kubernetes.io/enforce: privileged}\n'
-		objects "!$$npwg && !/\/crds.yaml$$/"
+		objects "!$$npwg && !/\/(crds|scheduling).yaml$$/"
 	} > conf/kubernetes/underlay.yaml
+	{
+		echo '# An addition to underlay.yaml for Kubernetes 1.36 or newer. By `make manifest`.'
+		objects '/\/scheduling.yaml$$/'
+	} > conf/kubernetes/scheduling.yaml
 	{
 		echo '# Resources that other projects use, too. To delete this file deletes their objects. By `make manifest`.'
 		objects "$$npwg"
@@ -400,7 +405,7 @@ kubernetes:
 
 .PHONY: test-kubernetes
 test-kubernetes: PACKAGES := ca-certificates procps busybox-static bird2 containerd runc etcd-server iproute2 iputils-ping iptables nftables
-test-kubernetes: root packages kubernetes ## tests in a Kubernetes cluster of two nodes (RUN=TestName)
+test-kubernetes: root packages kubernetes ## tests in a Kubernetes cluster (RUN=TestName)
 	@$(call section,tests in Kubernetes)
 	go test -count=1 -timeout 45m ./e2e/kubernetes -programs $(KUBERNETES) -test.run '$(RUN)'
 

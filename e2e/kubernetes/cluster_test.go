@@ -58,10 +58,10 @@ const kubeconfig = `{apiVersion: v1, kind: Config, current-context: c, contexts:
 clusters: [{name: c, cluster: {server: "https://%s:6443", certificate-authority: %s/certs/apiserver.crt}}],
 users: [{name: u, user: {client-certificate: %[2]s/%[3]s.pem, client-key: %[2]s/%[3]s.key}}]}`
 
-// newCluster starts a cluster, which ends with the test.
-func newCluster(t testing.TB) *cluster {
+// newCluster starts a cluster, which ends with the test. more are the names of nodes beside n1 and n2.
+func newCluster(t testing.TB, more ...string) *cluster {
 	t.Helper()
-	c := newBareCluster(t)
+	c := newBareCluster(t, more...)
 	for i, n := range c.nodes {
 		c.write(n.name+"/root/etc/cni/net.d/10-pods.conflist", fmt.Sprintf(`{"cniVersion": "1.0.0", "name": "pods", "plugins": [
 			{"type": "ptp", "ipam": {"type": "host-local", "ranges": [[{"subnet": "10.70.%d.0/24"}]], "routes": [{"dst": "0.0.0.0/0"}]}},
@@ -72,7 +72,7 @@ func newCluster(t testing.TB) *cluster {
 }
 
 // newBareCluster starts a cluster without a network for pods, so its nodes are not ready.
-func newBareCluster(t testing.TB) *cluster {
+func newBareCluster(t testing.TB, more ...string) *cluster {
 	t.Helper()
 	c := &cluster{t: t, dir: t.TempDir(), lab: lab.Test(t)}
 	c.build()
@@ -88,7 +88,8 @@ func newBareCluster(t testing.TB) *cluster {
 	ca.Issue(t, "service-accounts")
 
 	c.cp = c.host("cp", "192.0.2.1/24", "2001:db8::1/64")
-	for i, name := range []string{"n1", "n2"} {
+	names := append([]string{"n1", "n2"}, more...)
+	for i, name := range names {
 		n := &node{name: name, dir: filepath.Join(c.dir, name), address: netip.MustParseAddr(fmt.Sprintf("192.0.2.1%d", i+1))}
 		c.must(os.MkdirAll(filepath.Join(n.dir, "root", "etc", "cni", "net.d"), 0o755))
 		user(name+"/kubelet.kubeconfig", "system:node:"+name, "system:nodes")
@@ -98,8 +99,8 @@ func newBareCluster(t testing.TB) *cluster {
 	for _, n := range c.nodes {
 		c.startNode(n)
 	}
-	c.eventually("both nodes are registered", func() error {
-		_, err := c.try("get", "node", "n1", "n2")
+	c.eventually("all nodes are registered", func() error {
+		_, err := c.try(append([]string{"get", "node"}, names...)...)
 		return err
 	})
 	return c

@@ -373,6 +373,7 @@ func TestKubernetesRights(t *testing.T) {
 			"[k8s.cni.cncf.io] [network-attachment-definitions] [get list watch]",
 			"[events.k8s.io] [events] [create]",
 			"[] [nodes nodes/status] [get list watch update]",
+			"[] [nodes/status] [patch]",
 			"[networking.k8s.io] [networkpolicies] [get list watch]",
 			"[k8s.cni.cncf.io] [multi-networkpolicies] [get list watch]",
 			"[] [services] [get list watch]",

@@ -152,7 +152,7 @@ func (t *tx) consistentPools() error {
 		if err == nil && string(key) != p.ID() {
 			err = fmt.Errorf("the key of pool %+v is %q", p, key)
 		}
-		if p.UID != "" && len(p.RangeSets) > 0 {
+		if p.UID != "" && len(p.RangeSets)+len(p.OtherRanges) > 0 {
 			names[p.Name] = p.UID
 		}
 		return err

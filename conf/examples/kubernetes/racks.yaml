@@ -25,7 +25,7 @@ metadata:
 spec:
   type: Macvlan
   macvlan:
-    parent: eth1
+    parent: eth2
   ipam:
     pool: lan
   namespaceSelector:
