@@ -252,7 +252,7 @@ func reaches(c config.Config) (addrs []netip.Addr) {
 
 // blockEvent converts a block event to an API event.
 func blockEvent(node datastore.NodeID, e block.EventType, b datastore.BlockSpec) api.Event {
-	out := api.Event{Block: b.CIDR}
+	out := api.Event{Pool: b.PoolName, Block: b.CIDR}
 	switch e {
 	case block.Claimed:
 		out.Kind, out.Message = api.BlockClaimed, "claimed a block"

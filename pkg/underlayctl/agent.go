@@ -263,7 +263,7 @@ func (a *app) eventList() *cobra.Command {
 				case kind != "" && string(e.Kind) != kind:
 				case !follow:
 					events = append(events, e)
-				case a.output != asTable: // a line of JSON is YAML, too
+				case a.output == asJSON || a.output == asYAML: // a line of JSON is YAML, too
 					return json.NewEncoder(cmd.OutOrStdout()).Encode(e)
 				default:
 					return writeEvent(cmd.OutOrStdout(), e)

@@ -81,9 +81,30 @@ func (a *app) apply(cmd *cobra.Command, dryRun bool, objects ...datastore.Object
 				break
 			}
 			views = append(views, v)
+			if change.Object.Kind == datastore.PoolKind {
+				warnOfGateways(cmd.ErrOrStderr(), change.Object.AsPool())
+			}
 		}
 		return errors.Join(a.printApplied(cmd, views), err)
 	})
+}
+
+// warnOfGateways names the first range of each family of a Flat pool whose containers get a default route without a next
+// hop. That is no fault, since it works with proxy ARP, and with ipvlan in mode l3.
+func warnOfGateways(w io.Writer, p datastore.Pool) {
+	check := func(family string, addresses *v1alpha1.Addresses, all v1alpha1.CIDR) {
+		if addresses == nil || !slices.ContainsFunc(p.Spec.Routes, func(r v1alpha1.Route) bool { return r.Dst == all && r.GW == "" }) {
+			return
+		}
+		if i := slices.IndexFunc(addresses.Ranges, func(r v1alpha1.Range) bool { return r.Gateway == "" }); i >= 0 {
+			fmt.Fprintf(w, "# IPPool %q: spec.%s.ranges[%d].gateway is missing, so the default route of its containers has no next hop\n",
+				p.Name, family, i)
+		}
+	}
+	if p.Spec.Mode == v1alpha1.PoolFlat {
+		check("ipv4", p.Spec.IPv4, "0.0.0.0/0")
+		check("ipv6", p.Spec.IPv6, "::/0")
+	}
 }
 
 // create creates objects, or none if one is refused or exists.

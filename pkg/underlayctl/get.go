@@ -121,20 +121,22 @@ func (a *app) getCommand() *cobra.Command {
 	c := &cobra.Command{
 		Use:     "get KIND [NAME...]",
 		Short:   "List objects of the cluster",
-		Long:    "List objects of the cluster. -o yaml prints them in the form that apply reads.\n\n" + kindsHelp,
+		Long:    "List objects of the cluster. -o wide has more columns, and -o yaml the form that apply reads.\n\n" + kindsHelp,
 		Example: "  underlayctl get ippools\n  underlayctl get network lan -o yaml",
 		Args:    cobra.MinimumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return a.show(cmd, args, selector, printColumns)
+			return a.show(cmd, args, selector, a.printColumns)
 		},
 	}
 	c.Flags().StringVarP(&selector, "selector", "l", "", "only objects with these `labels`, such as underlay-cni.github.io/pool=lan")
 	return c
 }
 
-// printColumns prints the columns of the resource definition that kubectl shows by default.
-func printColumns(t *table, r resource, all []datastore.Object) {
-	columns := slices.DeleteFunc(r.columns, func(c apiextensionsv1.CustomResourceColumnDefinition) bool { return c.Priority > 0 })
+// printColumns prints the columns of the resource definition that kubectl shows.
+func (a *app) printColumns(t *table, r resource, all []datastore.Object) {
+	columns := slices.DeleteFunc(r.columns, func(c apiextensionsv1.CustomResourceColumnDefinition) bool {
+		return c.Priority > 0 && a.output != asWide
+	})
 	row := []any{"NAME"}
 	for _, c := range columns {
 		row = append(row, strings.ToUpper(c.Name))

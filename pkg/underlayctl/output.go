@@ -107,6 +107,7 @@ type outputFormat string
 
 const (
 	asTable outputFormat = "table"
+	asWide  outputFormat = "wide" // a table, with all columns of get
 	asJSON  outputFormat = "json"
 	asYAML  outputFormat = "yaml"
 )
@@ -120,11 +121,11 @@ func (f *outputFormat) Type() string { return "format" }
 // Set implements pflag.Value.
 func (f *outputFormat) Set(s string) error {
 	switch v := outputFormat(s); v {
-	case asTable, asJSON, asYAML:
+	case asTable, asWide, asJSON, asYAML:
 		*f = v
 		return nil
 	}
-	return fmt.Errorf("%q is none of table, json and yaml", s)
+	return fmt.Errorf("%q is none of table, wide, json and yaml", s)
 }
 
 func writeJSON(w io.Writer, v any) error {

@@ -88,7 +88,7 @@ func (a *app) root() *cobra.Command {
 	root.SetUsageTemplate(usageTemplate)
 	flags := root.PersistentFlags()
 	flags.StringVar(&a.config, "config", config.DefaultFile, "configuration `file` of the agent, which names the datastore")
-	flags.VarP(&a.output, "output", "o", "print a table, json or yaml")
+	flags.VarP(&a.output, "output", "o", "print a table, a wide one, json or yaml")
 	a.markBegin(root)
 	return root
 }

@@ -1,6 +1,6 @@
 // Package readiness is the agent's task that finds out for each Network whether a pod would start on this node, and why
 // not. It also counts the pods that have older settings. It changes nothing: other tasks publish its result in the
-// NodeState, and as resources of the Node.
+// NodeState, and as resources of the Node. A parent or a range that the node lacks is also a notice.
 //
 // A parent without a carrier counts as usable, since an ADD succeeds on it, and so does a full pool.
 package readiness
@@ -11,6 +11,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/underlay-cni/underlay/ipam"
@@ -51,8 +52,13 @@ func (t *Task) Sync(_ context.Context, now *state.Snapshot) (out state.Status, e
 		if s.Excluded {
 			s.Message = ipam.ExcludedReason(n.Name)
 		} else {
-			s.Message = cmp.Or(problems[n.Name].Message, checkLink(n, now), checkPool(n, now, poolProblems[n.Pool()]), checkAgent(n, now))
+			link := checkLink(n, now)
+			s.Message = cmp.Or(problems[n.Name].Message, link, checkPool(n, now, poolProblems[n.Pool()]), checkAgent(n, now))
+			if link != "" {
+				notice(&out, "NetworkNotUsable", fmt.Sprintf("network %q: %s", n.Name, link))
+			}
 		}
+		checkGuarded(&out, n, now)
 		if s.Message == "" && n.Spec.Guard != nil {
 			err = errors.Join(err, t.probeGuard())
 			s.Message = t.noGuard
@@ -60,7 +66,29 @@ func (t *Task) Sync(_ context.Context, now *state.Snapshot) (out state.Status, e
 		s.Ready = s.Message == ""
 		out.Readiness.Networks = append(out.Readiness.Networks, s)
 	}
+	for _, p := range now.Cluster.Pools {
+		if reason := now.Ranges.Pools[p.Name].NoRange; reason != "" {
+			notice(&out, "NoRange", reason)
+		}
+	}
 	return out, err
+}
+
+// notice adds a text of the form "what is wrong; what to do".
+func notice(out *state.Status, name, text string) {
+	message, fix, _ := strings.Cut(text, "; ")
+	out.Notice(name, message, cmp.Or(fix, "change the node or the object"))
+}
+
+// checkGuarded reports containers that lack the guard of their network, because their CNI configuration was not made from
+// it. On plain hosts, none is.
+func checkGuarded(out *state.Status, n datastore.Network, now *state.Snapshot) {
+	if n.Spec.Guard != nil && slices.ContainsFunc(now.Ledger.Attachments, func(a ipam.AttachmentRecord) bool {
+		return a.Attachment.Network == n.Name && a.Pool == n.Pool() && a.NetworkRevision == "" && !a.Shared.Guard
+	}) {
+		out.Problem("GuardNotApplied", fmt.Sprintf("network %q has guard, but containers of it on this node have none", n.Name),
+			`set "guard": true in their CNI configuration, and restart them`)
+	}
 }
 
 func (t *Task) probeGuard() error {

@@ -103,6 +103,41 @@ func TestReasons(t *testing.T) {
 	}
 }
 
+// TestProblems: the node itself says that it lacks a parent or a range, and that the guard of a network has no effect.
+func TestProblems(t *testing.T) {
+	t.Parallel()
+	host := testutil.NewNetns(t)
+	testutil.Batch(t, host, "ip", "link add eth1 up type veth peer name other")
+	const lan, noRange = "type: Macvlan, macvlan: {parent: eth1}, ipam: {pool: lan}", "notice NoRange" // of the pool far
+	for _, tt := range []struct {
+		spec, revision string
+		guarded        bool
+		want           string
+	}{
+		{spec: lan, want: noRange},
+		{spec: "type: Macvlan, macvlan: {parent: eth9}", want: "notice NetworkNotUsable, " + noRange},
+		{spec: "type: Macvlan, macvlan: {parent: eth9}, nodeSelector: {matchLabels: {rack: b}}", want: noRange},
+		{spec: lan + ", guard: {}", want: "GuardNotApplied, " + noRange},
+		{spec: lan + ", guard: {}", guarded: true, want: noRange},
+		{spec: lan + ", guard: {}", revision: "old", want: noRange}, // an outdated pod
+	} {
+		now := snapshot(t, state.Config{Netns: host}, tt.spec)
+		now.Ledger.Attachments = []ipam.AttachmentRecord{{Attachment: ipam.AttachmentID{Network: "n"}, Pool: "lan",
+			NetworkRevision: tt.revision, Shared: ipam.SharedResources{Guard: tt.guarded}}}
+		out, err := (&Task{ProbeGuard: func() error { return nil }}).Sync(t.Context(), now)
+		var got []string
+		for _, p := range out.Problems {
+			if p.Notice {
+				p.Name = "notice " + p.Name
+			}
+			got = append(got, p.Name)
+		}
+		if err != nil || strings.Join(got, ", ") != tt.want {
+			t.Errorf("%+v: %v, %v", tt, out.Problems, err)
+		}
+	}
+}
+
 // TestUnknown: an agent that has not read or written everything reports nothing, so that the last status stays.
 func TestUnknown(t *testing.T) {
 	t.Parallel()
