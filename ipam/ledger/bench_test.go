@@ -2,6 +2,7 @@ package ledger
 
 import (
 	"fmt"
+	"net/netip"
 	"testing"
 
 	"golang.org/x/sys/unix"
@@ -91,4 +92,58 @@ func BenchmarkAttachments(b *testing.B) {
 		must(b, err)
 	}
 	b.ReportMetric(float64(cpuTime(b)-start)/float64(b.N)/1000, "cpu-us")
+}
+
+// fillPools gives the ledger flat cluster pools, and attaches containers to the first one.
+func (s *scene) fillPools(pools, containers int) {
+	s.Helper()
+	var all []ipam.Pool
+	for i := range pools {
+		p := pool(s, fmt.Sprintf(`{"subnet":"10.%d.0.0/16"}`, i))
+		p.Name, p.UID = fmt.Sprint("pool", i), fmt.Sprint("uid", i)
+		all = append(all, p)
+	}
+	s.p = all[0]
+	s.pools(all...)
+	must(s, s.update(s.Context(), func(t *tx) (err error) {
+		for a, i := netip.MustParseAddr("10.0.0.2"), 0; i < containers && err == nil; a, i = a.Next(), i+1 {
+			err = t.setBlock("", claimedBlock{}, claimedBlock{PoolUID: s.p.UID, CIDR: netip.PrefixFrom(a, 32), Revision: 1})
+		}
+		return err
+	}))
+	s.fill(containers)
+}
+
+// BenchmarkContents measures the CPU time of what the agent reads after each change, while ADDs wait for the lock.
+func BenchmarkContents(b *testing.B) {
+	for _, pools := range []int{1, 200} {
+		b.Run(fmt.Sprint(pools, "pools"), func(b *testing.B) {
+			s := newScene(b, "")
+			s.fillPools(pools, 1000)
+			start := cpuTime(b)
+			for b.Loop() {
+				_, err := s.Contents(b.Context())
+				must(b, err)
+			}
+			b.ReportMetric(float64(cpuTime(b)-start)/float64(b.N)/1000, "cpu-us")
+		})
+	}
+}
+
+// TestContentsOfManyPools: a further pool does not have the records of containers decoded again. The test is not parallel,
+// since it counts the allocations of the process.
+func TestContentsOfManyPools(t *testing.T) {
+	allocations := func(pools int) float64 {
+		s := newScene(t, "")
+		s.fillPools(pools, 300)
+		return testing.AllocsPerRun(1, func() {
+			c, err := s.Contents(t.Context())
+			if err != nil || len(c.Pools) != pools || len(c.Pools[s.p.UID].Blocks) != 300 {
+				t.Errorf("%d pools, %d blocks, %v", len(c.Pools), len(c.Pools[s.p.UID].Blocks), err)
+			}
+		})
+	}
+	if one, many := allocations(1), allocations(20); many > 2*one {
+		t.Errorf("%v allocations with 20 pools, and %v with one", many, one)
+	}
 }

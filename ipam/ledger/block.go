@@ -2,6 +2,7 @@ package ledger
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -142,29 +143,77 @@ func (l *Ledger) PoolOnNode(ctx context.Context, poolUID string) (onNode ipam.Po
 	err = l.view(ctx, func(t *tx) error {
 		onNode = ipam.PoolOnNode{LedgerID: t.id()}
 		p, known, err := t.poolByUID(poolUID)
-		if err == nil && known {
-			onNode, err = t.poolOnNode(p)
+		if err != nil || !known {
+			return err
+		}
+		h, err := t.holdings(p.Tenant)
+		if err == nil {
+			onNode, err = t.poolOnNode(p, h)
 		}
 		return err
 	})
 	return onNode, err
 }
 
-func (t *tx) poolOnNode(p ipam.Pool) (onNode ipam.PoolOnNode, err error) {
-	onNode.LedgerID = t.id()
-	if onNode.Blocks, err = t.blocksOnNode(p); err == nil {
-		onNode.Usage, err = t.usage(p)
+// holdings are the claimed blocks of a tenant and the addresses that have not expired, each decoded once: ADDs wait for the
+// lock meanwhile. With 200 pools and 1,000 containers, a scan for each pool took 4 s (BenchmarkContents).
+type holdings struct {
+	// blocks are sorted by address. The key is the UID of the pool.
+	blocks map[string][]claimedBlock
+	// addresses by the UID of the pool that they may count for; "" has those of local pools outside of claimed blocks.
+	addresses map[string][]heldAddress
+}
+
+// heldAddress is the record of an address, and the claimed block that contains it; zero if there is none.
+type heldAddress struct {
+	ipam.AddressRecord
+	block claimedBlock
+}
+
+func (t *tx) holdings(tenant string) (holdings, error) {
+	h, prefix := holdings{map[string][]claimedBlock{}, map[string][]heldAddress{}}, join(tenant)
+	var blocks []claimedBlock
+	err := scanRecords(t, bucketBlock, prefix, prefix, func(b claimedBlock) (bool, error) {
+		blocks, h.blocks[b.PoolUID] = append(blocks, b), append(h.blocks[b.PoolUID], b)
+		return true, nil
+	})
+	if err != nil {
+		return h, err
 	}
-	return onNode, err
+	return h, scanRecords(t, bucketAddress, prefix, prefix, func(r ipam.AddressRecord) (bool, error) {
+		a, held, uid := r.Address.Addr(), heldAddress{AddressRecord: r}, r.PoolUID
+		// Both buckets are sorted by address.
+		for len(blocks) > 0 && blocks[0].CIDR.Addr().Less(a) && !blocks[0].CIDR.Contains(a) {
+			blocks = blocks[1:]
+		}
+		if len(blocks) > 0 && blocks[0].CIDR.Contains(a) {
+			held.block, uid = blocks[0], blocks[0].PoolUID
+		}
+		if !r.Expired(t.now) {
+			h.addresses[uid] = append(h.addresses[uid], held)
+		}
+		return true, nil
+	})
+}
+
+func (t *tx) poolOnNode(p ipam.Pool, h holdings) (ipam.PoolOnNode, error) {
+	usage, err := t.usage(p, h)
+	return ipam.PoolOnNode{LedgerID: t.id(), Blocks: h.blocksOnNode(p), Usage: usage}, err
 }
 
 // poolsOnNode returns all cluster pools by UID, including deleted ones of which this node holds blocks.
 func (t *tx) poolsOnNode() (map[string]ipam.PoolOnNode, error) {
-	out := make(map[string]ipam.PoolOnNode)
+	out, tenants := make(map[string]ipam.PoolOnNode), make(map[string]holdings)
 	return out, scanRecords(t, bucketPool, nil, nil, func(p ipam.Pool) (_ bool, err error) {
-		if p.UID != "" {
-			out[p.UID], err = t.poolOnNode(p)
+		if p.UID == "" {
+			return true, nil
 		}
+		if _, read := tenants[p.Tenant]; !read {
+			if tenants[p.Tenant], err = t.holdings(p.Tenant); err != nil {
+				return false, err
+			}
+		}
+		out[p.UID], err = t.poolOnNode(p, tenants[p.Tenant])
 		return true, err
 	})
 }
@@ -172,37 +221,28 @@ func (t *tx) poolsOnNode() (map[string]ipam.PoolOnNode, error) {
 // blocksOnNode returns the blocks of a cluster pool that this node has claimed, sorted by address. It also returns, with Claimed
 // false, blocks that this node has not claimed, although its containers have addresses in them. That happens in three cases: the
 // ledger was rebuilt; another node has taken the block; or a local pool allocated the addresses before the cluster pool existed.
-func (t *tx) blocksOnNode(p ipam.Pool) (out []ipam.BlockOnNode, err error) {
+func (h holdings) blocksOnNode(p ipam.Pool) (out []ipam.BlockOnNode) {
 	at := map[netip.Prefix]int{}
-	err = t.blocksOf(p, func(b claimedBlock) error {
+	for _, b := range h.blocks[p.UID] {
 		at[b.CIDR] = len(out)
 		out = append(out, ipam.BlockOnNode{CIDR: b.CIDR, Claimed: true, Revision: b.Revision, Releasing: b.Releasing, IdleSince: b.IdleSince})
-		return nil
-	})
-	if err != nil {
-		return nil, err
 	}
-	prefix := join(p.Tenant)
-	err = scanRecords(t, bucketAddress, prefix, prefix, func(r ipam.AddressRecord) (bool, error) {
-		a := r.Address.Addr()
-		b, claimed, err := t.blockAt(p.Tenant, a)
-		if err != nil || r.Expired(t.now) || !countsFor(p, r, b) {
-			return err == nil, err
+	for _, uid := range []string{p.UID, ""} {
+		for _, r := range h.addresses[uid] {
+			if !countsFor(p, r.AddressRecord, r.block) {
+				continue
+			}
+			cidr := cmp.Or(r.block.CIDR, p.BlockOf(r.Address.Addr()))
+			i, listed := at[cidr]
+			if !listed {
+				i, at[cidr] = len(out), len(out)
+				out = append(out, ipam.BlockOnNode{CIDR: cidr})
+			}
+			addUse(&out[i], r.AddressRecord)
 		}
-		cidr := b.CIDR
-		if !claimed {
-			cidr = p.BlockOf(a)
-		}
-		i, listed := at[cidr]
-		if !listed {
-			i, at[cidr] = len(out), len(out)
-			out = append(out, ipam.BlockOnNode{CIDR: cidr})
-		}
-		addUse(&out[i], r)
-		return true, nil
-	})
+	}
 	slices.SortFunc(out, func(a, b ipam.BlockOnNode) int { return a.CIDR.Compare(b.CIDR) })
-	return out, err
+	return out
 }
 
 // countsFor reports whether an address counts for the blocks of cluster pool p. r is the record of the address, and b the claimed block
@@ -237,7 +277,7 @@ func addUse(b *ipam.BlockOnNode, r ipam.AddressRecord) {
 }
 
 // usage returns the usage of a cluster pool on this node. Recent is at most ipam.MaxSpares.
-func (t *tx) usage(p ipam.Pool) (out ipam.Usage, err error) {
+func (t *tx) usage(p ipam.Pool, h holdings) (out ipam.Usage, err error) {
 	u, _, err := get[poolUsage](t, bucketPoolUsage, []byte(p.UID))
 	if err != nil {
 		return out, err
@@ -249,14 +289,23 @@ func (t *tx) usage(p ipam.Pool) (out ipam.Usage, err error) {
 		}
 	}
 	for _, set := range p.RangeSets {
-		n, err := t.counts(p, set, nil)
-		if err != nil {
-			return out, err
+		var n ipam.Counts // those in cooldown count as unused, also if they are reserved
+		for _, b := range h.blocks[p.UID] {
+			if b.available() {
+				n.InBlocks += set.CountIn(b.CIDR)
+			}
 		}
-		out.Unused = append(out.Unused, int(n.Allocatable()+n.Reserved))
-		if n.Allocated > 0 {
-			out.LastUsed = t.now
+		for _, r := range h.addresses[p.UID] {
+			if _, usable := set.Find(r.Address.Addr()); !usable || !r.block.available() || r.State == ipam.Cooldown {
+				continue
+			}
+			if r.State == ipam.Quarantined {
+				n.Quarantined++
+			} else {
+				n.Allocated, out.LastUsed = n.Allocated+1, t.now
+			}
 		}
+		out.Unused = append(out.Unused, int(n.Allocatable()))
 	}
 	return out, nil
 }
