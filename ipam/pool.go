@@ -8,6 +8,7 @@ import (
 	"math/bits"
 	"net/netip"
 	"slices"
+	"sort"
 	"strings"
 	"time"
 )
@@ -300,7 +301,21 @@ func (s RangeSet) Size() uint64 {
 
 // CountIn counts the usable addresses in a prefix, capped at math.MaxInt64.
 func (s RangeSet) CountIn(p netip.Prefix) uint64 {
-	return s.count(func(Range) Interval { return IntervalOf(p) })
+	in := IntervalOf(p)
+	return s.count(func(Range) Interval { return in })
+}
+
+// Counter returns CountIn for many prefixes: the function finds their ranges by binary search.
+func (s RangeSet) Counter() func(netip.Prefix) uint64 {
+	sorted := slices.SortedFunc(slices.Values(s), func(a, b Range) int { return a.First.Compare(b.First) })
+	return func(p netip.Prefix) uint64 {
+		from := sort.Search(len(sorted), func(i int) bool { return !sorted[i].Last.Less(p.Addr()) })
+		to, last := from, lastOf(p)
+		for to < len(sorted) && !last.Less(sorted[to].First) {
+			to++
+		}
+		return RangeSet(sorted[from:to]).CountIn(p)
+	}
 }
 
 func (s RangeSet) count(of func(Range) Interval) uint64 {

@@ -10,6 +10,7 @@ import (
 	"math"
 	"reflect"
 	"slices"
+	"sync"
 )
 
 // Action says what happens to an object that is applied, in the words of kubectl.
@@ -120,7 +121,7 @@ func notNil(m map[string]string) map[string]string {
 // clusterView has the objects with which a new or changed one is compared.
 type clusterView struct {
 	pools    []Pool
-	blocks   []Block
+	blocks   func() ([]Block, error) // a cluster may have 150,000, and only a changed pool needs them
 	networks []Network
 	segments map[int]string
 }
@@ -129,9 +130,7 @@ func (v *clusterView) read(ctx context.Context, c Client) (err error) {
 	if v.pools, err = valid(c.Pools(ctx)); err != nil {
 		return err
 	}
-	if v.blocks, err = valid(c.Blocks(ctx, Selector{})); err != nil {
-		return err
-	}
+	v.blocks = sync.OnceValues(func() ([]Block, error) { return valid(c.Blocks(ctx, Selector{})) })
 	if v.networks, err = c.networkUses(ctx); err != nil {
 		return err
 	}

@@ -7,6 +7,7 @@ import (
 	"math/rand/v2"
 	"reflect"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -231,7 +232,8 @@ type collection[T interface{ meta() Meta }] struct {
 
 	mu      sync.Mutex
 	objects map[string]T
-	sorted  []T // nil after a change
+	sorted  []T             // nil after a list
+	stale   map[string]bool // the names whose objects have changed since sorted was made
 	invalid map[string]*InvalidObject
 	listed  bool
 	err     error // of the last list
@@ -256,12 +258,25 @@ func (c *collection[T]) state() state {
 func (c *collection[T]) all() []T {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	if c.sorted != nil && len(c.stale) == 0 {
+		return slices.Clip(c.sorted)
+	}
+	// Only the names that have changed are sorted: all of 150,000 blocks take 0.3 s.
+	names := maps.Keys(c.stale)
 	if c.sorted == nil {
-		c.sorted = make([]T, 0, len(c.objects))
-		for _, name := range slices.Sorted(maps.Keys(c.objects)) {
-			c.sorted = append(c.sorted, c.objects[name])
+		names = maps.Keys(c.objects)
+	}
+	next, rest := make([]T, 0, len(c.objects)), c.sorted
+	for _, name := range slices.Sorted(names) {
+		i, found := slices.BinarySearchFunc(rest, name, func(o T, name string) int { return strings.Compare(o.meta().Name, name) })
+		if next, rest = append(next, rest[:i]...), rest[i:]; found {
+			rest = rest[1:]
+		}
+		if o, exists := c.objects[name]; exists {
+			next = append(next, o)
 		}
 	}
+	c.sorted, c.stale = append(next, rest...), make(map[string]bool)
 	return slices.Clip(c.sorted)
 }
 
@@ -338,7 +353,9 @@ func (c *collection[T]) apply(events []Event) (changed bool) {
 		current, exists := c.objects[e.Name]
 		changed = changed || c.selector.Node != "" || existed != exists || invalid != len(c.invalid) ||
 			!reflect.DeepEqual(significant(old), significant(current))
-		c.sorted = nil
+		if c.sorted != nil {
+			c.stale[e.Name] = true
+		}
 	}
 	return changed
 }

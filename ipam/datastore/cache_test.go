@@ -263,6 +263,9 @@ func TestCacheFaults(t *testing.T) {
 						_ = client.DeleteBlock(t.Context(), block)
 					}
 					time.Sleep(time.Duration(choose.IntN(2000)) * time.Millisecond)
+					if i%7 == 0 {
+						c.Blocks(mine) // the next list is made from this one and the changes
+					}
 				}
 				synctest.Wait()
 				want, err := client.Blocks(t.Context(), mine)

@@ -221,3 +221,23 @@ func create(ctx context.Context, t *testing.T, b datastore.Backend, o datastore.
 	}
 	return o
 }
+
+// TestPlanListsBlocks: the blocks of the cluster are listed only if a pool changes, and then once.
+func TestPlanListsBlocks(t *testing.T) {
+	t.Parallel()
+	fake, lists := datastoretest.NewFake(), 0
+	fake.SetFaults(func(r datastoretest.Request) datastoretest.Fault {
+		if r.Method == "List" && r.Object.Kind == datastore.BlockKind {
+			lists++
+		}
+		return datastoretest.None
+	})
+	a := object(t, datastore.PoolKind, "a", "ipv4: {ranges: [{subnet: 10.5.0.0/24}]}")
+	b := object(t, datastore.PoolKind, "b", "ipv4: {ranges: [{subnet: 10.6.0.0/24}]}")
+	n := object(t, datastore.NetworkKind, "lan", "type: Macvlan, macvlan: {parent: eth1}, ipam: {pool: a}")
+	for _, objects := range [][]datastore.Object{{a, b}, {a, b, n}} {
+		if _, err := apply(t, datastore.Client{Backend: fake}, objects...); err != nil || lists != 1 {
+			t.Errorf("after %d objects: %d lists of blocks, %v", len(objects), lists, err)
+		}
+	}
+}

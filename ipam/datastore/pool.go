@@ -161,8 +161,8 @@ func (p Pool) sharesAddressSpace(o Pool) bool {
 // not, the newer one is disabled.
 func CheckPools(pools []Pool) map[string]Problem {
 	type addresses struct {
-		pool   Pool
-		ranges []netipx.IPRange
+		pool           Pool
+		ranges, sorted []netipx.IPRange
 	}
 	problems := make(map[string]Problem)
 	var older []addresses
@@ -178,18 +178,38 @@ func CheckPools(pools []Pool) map[string]Problem {
 				a.ranges = append(a.ranges, blocksOf(r, loaded.BlockOf(r.First).Bits())) // nodes hold whole blocks
 			}
 		}
+		a.sorted = slices.SortedFunc(slices.Values(a.ranges), func(x, y netipx.IPRange) int { return x.From().Compare(y.From()) })
 		if p.Deleting {
 			problems[p.Name] = Problem{v1alpha1.ReasonDeleting, "the pool is deleted as soon as no network and no container uses it"}
 		}
 		for _, o := range older {
-			overlaps := func(r netipx.IPRange) bool { return slices.ContainsFunc(o.ranges, r.Overlaps) }
-			if i := slices.IndexFunc(a.ranges, overlaps); i >= 0 && p.sharesAddressSpace(o.pool) && problems[p.Name] == (Problem{}) {
+			if problems[p.Name] != (Problem{}) {
+				break
+			}
+			if p.sharesAddressSpace(o.pool) && overlap(a.sorted, o.sorted) {
+				i := slices.IndexFunc(a.ranges, func(r netipx.IPRange) bool { return slices.ContainsFunc(o.ranges, r.Overlaps) })
 				problems[p.Name] = Problem{v1alpha1.ReasonOverlap, fmt.Sprintf("%s overlaps pool %q, which is older", a.ranges[i], o.pool.Name)}
 			}
 		}
 		older = append(older, a)
 	}
 	return problems
+}
+
+// overlap reports whether two lists, each sorted by the first addresses, have an address in common. netipx.IPSet compares
+// all pairs: 3 s for 200 pools with a range for each of 50 racks, which each agent would spend after each ADD.
+func overlap(a, b []netipx.IPRange) bool {
+	for len(a) > 0 && len(b) > 0 {
+		switch {
+		case a[0].To().Less(b[0].From()):
+			a = a[1:]
+		case b[0].To().Less(a[0].From()):
+			b = b[1:]
+		default:
+			return true
+		}
+	}
+	return false
 }
 
 // CheckBlocks returns the pools, by name, in whose ranges a node holds a block of another pool of the same address space, with the reason. This
@@ -206,12 +226,13 @@ func CheckBlocks(pools []Pool, blocks []Block) map[string]Problem {
 		if err != nil {
 			continue
 		}
+		countIn := slices.Concat(loaded.RangeSets...).Counter()
 		inRange := func(b Block) bool {
 			larger := loaded.BlockOf(b.CIDR.Addr())
 			if b.CIDR.Bits() < larger.Bits() {
 				larger = b.CIDR
 			}
-			return slices.ContainsFunc(loaded.RangeSets, func(s ipam.RangeSet) bool { return s.CountIn(larger) > 0 })
+			return countIn(larger) > 0
 		}
 		for _, o := range pools {
 			if o.UID == p.UID || !p.sharesAddressSpace(o) {
@@ -244,7 +265,11 @@ func (v *clusterView) addPool(p Pool) error {
 	if err := p.CheckQuota(); err != nil {
 		return err
 	}
-	before, held := v.pools, v.blocks
+	held, err := v.blocks()
+	if err != nil {
+		return err
+	}
+	before := v.pools
 	after := append(slices.DeleteFunc(slices.Clone(before), func(o Pool) bool { return o.Name == p.Name }), p)
 	for _, problems := range [][2]map[string]Problem{{CheckPools(before), CheckPools(after)}, {CheckBlocks(before, held), CheckBlocks(after, held)}} {
 		for name, problem := range problems[1] {

@@ -35,14 +35,24 @@ func (c *cluster) removedAddresses(p datastore.Pool, loaded ipam.Pool) (out remo
 	former, _ := b.IPSet() // the ranges are valid
 
 	var held netipx.IPSetBuilder
-	blocks := slices.DeleteFunc(slices.Clone(c.blocksOf[p.UID]), func(b datastore.Block) bool {
-		a := b.CIDR.Addr()
-		if b.Node == "" || !b.CIDR.IsSingleIP() {
-			return b.Node == "" || !former.OverlapsPrefix(b.CIDR)
+	isRemoved := func(cidr netip.Prefix) bool {
+		switch a := cidr.Addr(); {
+		case !cidr.IsSingleIP():
+			return former.OverlapsPrefix(cidr)
+		case gateways[a] || former.Contains(a):
+			return true
+		case current.Contains(a): // FindRequested looks at each range
+			return false
 		}
-		_, _, allowed := loaded.FindRequested(a)
-		return allowed && !gateways[a] && !former.Contains(a)
-	})
+		_, _, allowed := loaded.FindRequested(cidr.Addr())
+		return !allowed
+	}
+	var blocks []datastore.Block
+	for _, b := range c.blocksOf[p.UID] {
+		if b.Node != "" && isRemoved(b.CIDR) {
+			blocks = append(blocks, b)
+		}
+	}
 	slices.SortFunc(blocks, func(a, b datastore.Block) int { return a.CIDR.Addr().Compare(b.CIDR.Addr()) })
 	for _, b := range blocks {
 		held.AddPrefix(b.CIDR) // also if it is not in use: the node may have allocated from it a moment ago

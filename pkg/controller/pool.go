@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/netip"
 	"slices"
 	"time"
 
@@ -99,23 +100,25 @@ func count(p datastore.Pool, loaded ipam.Pool, blocks []datastore.Block) (s v1al
 		}
 	}
 	s.Nodes = int32(len(nodes))
-	blocks = slices.DeleteFunc(slices.Clone(blocks), func(b datastore.Block) bool {
+	var taken []netip.Prefix
+	for _, b := range blocks {
 		// What a node uses of a larger block is known to the node alone. With Required, others do not get a reserved address.
-		reserved := loaded.Sticky == ipam.StickyRequired && loaded.IsSticky(b.Owner)
-		return b.CIDR.IsSingleIP() && !b.InUse && !reserved
-	})
+		if !b.CIDR.IsSingleIP() || b.InUse || loaded.Sticky == ipam.StickyRequired && loaded.IsSticky(b.Owner) {
+			taken = append(taken, b.CIDR)
+		}
+	}
 	quota, sets := uint64(p.Spec.Quota.Total), uint64(len(loaded.RangeSets))
 	left := quota // it counts whole blocks, in all range sets
-	for _, b := range blocks {
-		left -= min(left, datastore.Size(b.CIDR))
+	for _, cidr := range taken {
+		left -= min(left, datastore.Size(cidr))
 	}
 	if p.Spec.Quota.Total = int64(left); p.CheckQuota() != nil {
 		left = 0 // less than a block of each range set
 	}
 	for i, set := range loaded.RangeSets {
-		usable, used := set.Size(), uint64(0)
-		for _, b := range blocks {
-			used += set.CountIn(b.CIDR)
+		usable, used, countIn := set.Size(), uint64(0), set.Counter()
+		for _, cidr := range taken {
+			used += countIn(cidr)
 		}
 		free := usable - min(used, usable)
 		if quota > 0 {

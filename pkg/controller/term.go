@@ -70,8 +70,13 @@ func (t *term) read(invalid []*datastore.InvalidObject) *cluster {
 		blocksOf: make(map[string][]datastore.Block), invalid: make(map[datastore.Kind]map[string]*datastore.InvalidObject)}
 	c.states, _ = t.cache.NodeStates(datastore.Selector{})
 	c.blocks, _ = t.cache.Blocks(datastore.Selector{})
-	for _, b := range c.blocks {
-		c.blocksOf[b.Pool] = append(c.blocksOf[b.Pool], b)
+	for i, b := range c.blocks {
+		// The names of blocks begin with that of their pool, so a pool mostly has one part of the list, which needs no copy.
+		if own := c.blocksOf[b.Pool]; own == nil || &own[0] == &c.blocks[i-len(own)] {
+			c.blocksOf[b.Pool] = c.blocks[i-len(own) : i+1 : i+1]
+		} else {
+			c.blocksOf[b.Pool] = append(own, b)
+		}
 	}
 	for _, o := range invalid {
 		if c.invalid[o.Kind] == nil {
