@@ -84,6 +84,9 @@ func confList(config, name string, args *map[string]any) ([]byte, error) {
 	if err := json.Unmarshal([]byte(config), &list); err != nil {
 		return nil, err
 	}
+	if list == nil {
+		return nil, errors.New("is null; write the configuration of a plugin, or a list of them")
+	}
 	if _, ok := list["plugins"]; !ok { // the configuration of one plugin
 		plugin := list
 		list = map[string]any{"name": plugin["name"], "plugins": []any{plugin}}

@@ -29,3 +29,11 @@ func TestParseSelections(t *testing.T) {
 		t.Errorf("%v, want %s", err, want)
 	}
 }
+
+// TestNullConfig: a NetworkAttachmentDefinition with the configuration null fails the ADD, and not the agent.
+func TestNullConfig(t *testing.T) {
+	t.Parallel()
+	if got, err := confList("null", "lan", &map[string]any{"ips": nil}); err == nil {
+		t.Errorf("got %s, want an error", got)
+	}
+}
