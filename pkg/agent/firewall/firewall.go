@@ -6,6 +6,7 @@
 package firewall
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"log/slog"
@@ -19,6 +20,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/pkg/agent/api"
 	"github.com/underlay-cni/underlay/pkg/agent/event"
@@ -173,7 +175,28 @@ func ruleset(now *state.Snapshot, masquerade map[string]bool) (r nftables.Rulese
 			r.VTEPs = append(r.VTEPs, topology.Nodes[id].Addresses...)
 		}
 	}
+	addPendingSegments(&r, now)
 	return r
+}
+
+// addPendingSegments filters the segments whose nodes package segments does not know yet, as after the start of the agent. Their
+// devices exist, so a table without them would accept packets of any host.
+func addPendingSegments(r *nftables.Ruleset, now *state.Snapshot) {
+	nodes := now.Cluster.Topology.Nodes
+	for _, a := range now.Ledger.Attachments {
+		s := a.Shared.Segment
+		if !a.Shared.KeepsSegment || slices.Contains(r.VNIs, s.VNI) {
+			continue
+		}
+		r.VNIs, r.Ports = append(r.VNIs, s.VNI), append(r.Ports, uint16(cmp.Or(s.Port, ipam.DefaultVXLANPort)))
+		for _, id := range slices.Sorted(maps.Keys(nodes)) {
+			for _, v := range nodes[id].Segments {
+				if v.VNI == s.VNI {
+					r.VTEPs = append(r.VTEPs, v.Address)
+				}
+			}
+		}
+	}
 }
 
 // directPeers returns the addresses of the peers that are reached without VXLAN in all of these networks. They have a route back to this

@@ -9,6 +9,7 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/ipam/datastore/datastoretest"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
@@ -115,5 +116,24 @@ func TestInvalidObjects(t *testing.T) {
 				t.Errorf("VNIs, ports, VTEPs, masqueraded and forwarded prefixes: %s, want %s", got, want)
 			}
 		})
+	}
+}
+
+// TestSegmentAtStart: an agent that restarts keeps the filter of a segment, also before the task segments knows its nodes.
+func TestSegmentAtStart(t *testing.T) {
+	t.Parallel()
+	node := func(vni int, vtep string) datastore.Node {
+		return datastore.Node{NodeSpec: datastore.NodeSpec{Segments: []datastore.VTEP{{VNI: vni, Address: netip.MustParseAddr(vtep), Port: 4789}}}}
+	}
+	var a ipam.AttachmentRecord
+	a.Shared.KeepsSegment, a.Shared.Segment.VNI, a.Shared.Segment.Port = true, 8, 4789
+	for _, result := range []*state.Segments{nil, {}} {
+		now := &state.Snapshot{Results: state.Results{Routing: &state.Routing{}, Segments: result}}
+		now.Ledger.Attachments = []ipam.AttachmentRecord{a, a}
+		now.Cluster.Topology = &state.Topology{Nodes: map[datastore.NodeID]datastore.Node{"n2": node(8, "192.0.2.2"), "n3": node(9, "192.0.2.3")}}
+		r := ruleset(now, nil)
+		if got, want := fmt.Sprint(r.VNIs, r.Ports, r.VTEPs), "[8] [4789] [192.0.2.2]"; got != want {
+			t.Errorf("result %v: VNIs, ports and VTEPs are %s, want %s", result, got, want)
+		}
 	}
 }
