@@ -130,7 +130,10 @@ func (s *sources) updateMTU(c attachment.Running, a ipam.AttachmentRecord, mtu i
 			err = errors.Join(err, s.nl.SetMTU(l.Index, mtu))
 		}
 	}
-	if c.HostEnd.Index != 0 {
+	switch {
+	case c.HostEnd.Master != 0: // a bridge has the lowest MTU of its ports, which one container must not choose for all
+		err = errors.Join(err, s.nl.SetMTU(c.HostEnd.Index, mtu))
+	case c.HostEnd.Index != 0:
 		err = errors.Join(err, s.nl.SetMTU(c.HostEnd.Index, want))
 	}
 	return own, errors.Join(err, c.NL.SetMTU(c.Link.Index, want))
