@@ -106,10 +106,14 @@ func (c *Client) allocateOrWait(ctx context.Context, req ipam.AllocateRequest) (
 func (c *Client) allocate(ctx context.Context, req ipam.AllocateRequest) (ipam.Allocation, error) {
 	claiming, cancel := context.WithTimeout(ctx, claimTimeout)
 	defer cancel()
+	var countErr error
 	for {
 		a, err := c.Ledger.Allocate(ctx, req)
 		if errors.Is(err, ipam.ErrNotCounted) {
-			req.UsedElsewhere = new(c.usedElsewhere(ctx, req))
+			// While the agent or the datastore is away, the namespace exceeds its quota by no more than the node's spares.
+			if req.UsedElsewhere, countErr = c.usedElsewhere(ctx, req); countErr != nil {
+				fmt.Fprintf(os.Stderr, "underlay: quota.perNamespace of pool %q counts only the addresses on this node: %v\n", req.ClusterPool, countErr)
+			}
 			continue
 		}
 		var why *ipam.AskAgentError
@@ -130,6 +134,10 @@ func (c *Client) allocate(ctx context.Context, req ipam.AllocateRequest) (ipam.A
 		claimErr := c.claimFor(claiming, req, why)
 		var refused *AgentError
 		switch {
+		case claimErr == nil && countErr != nil: // the agent is back
+			if req.UsedElsewhere, countErr = c.usedElsewhere(ctx, req); countErr != nil {
+				return a, &AgentError{fmt.Sprintf("pool %q: cannot count the addresses of the namespace: %v", req.ClusterPool, countErr), ipam.CodeTryAgainLater}
+			}
 		case claimErr == nil, why.Fallback:
 		case errors.As(claimErr, &refused):
 			return a, claimErr
@@ -140,16 +148,12 @@ func (c *Client) allocate(ctx context.Context, req ipam.AllocateRequest) (ipam.A
 	}
 }
 
-// usedElsewhere asks the agent how many addresses the namespace of a pod has on other nodes. It returns 0 if the agent or the
-// datastore is away: the node then claims nothing, so the namespace exceeds its quota by no more than the node's spares.
-func (c *Client) usedElsewhere(ctx context.Context, req ipam.AllocateRequest) int {
+// usedElsewhere asks the agent how many addresses the namespace of a pod has on other nodes. With an error, the number is 0.
+func (c *Client) usedElsewhere(ctx context.Context, req ipam.AllocateRequest) (*int, error) {
 	ctx, cancel := context.WithTimeout(ctx, readyTimeout)
 	defer cancel()
 	r, err := c.request(ctx, Request{Count: &Count{Pool: req.ClusterPool, Namespace: ipam.NamespaceOf(req.Owner)}})
-	if err != nil {
-		fmt.Fprintf(os.Stderr, "underlay: quota.perNamespace of pool %q counts only the addresses on this node: %v\n", req.ClusterPool, err)
-	}
-	return r.Count
+	return &r.Count, err
 }
 
 // claimFor asks the agent to claim a block. It waits only a short time for an unavailable agent if the node has an address.

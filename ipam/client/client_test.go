@@ -497,3 +497,37 @@ func TestWaitNetwork(t *testing.T) {
 	must(t, json.NewEncoder(s).Encode(Response{}))
 	must(t, <-waited)
 }
+
+// TestQuotaAfterOutage: an ADD that began while the agent could not count, and for which it claims a block later, does not
+// exceed the quota of its namespace.
+func TestQuotaAfterOutage(t *testing.T) {
+	t.Parallel()
+	for want, later := range map[string]Response{"quota.perNamespace": {Count: 3}, "too many requests": {Error: "too many requests"}} {
+		c, p := newClient(t), red(t, "")
+		p.NamespaceQuota = 3
+		must(t, c.SetPools(t.Context(), []ipam.Pool{p}))
+		l, err := net.Listen("unix", filepath.Join(c.runDir, Socket))
+		must(t, err)
+		defer l.Close()
+		go func() {
+			count := Response{Error: "not connected"}
+			for s, err := l.Accept(); err == nil; s, err = l.Accept() {
+				var q Request
+				var r Response
+				if _ = json.NewDecoder(s).Decode(&q); q.Claim != nil {
+					addBlock(t, c, "10.9.0.4/32", "")
+					count = later
+				} else {
+					r = count
+				}
+				_ = json.NewEncoder(s).Encode(r)
+				s.Close()
+			}
+		}()
+		req := request("a")
+		req.Owner = "shop/web"
+		if a, err := c.allocate(t.Context(), req); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("got %v, %v; want an error with %q", a.Addresses, err, want)
+		}
+	}
+}
