@@ -158,15 +158,26 @@ func (p Pool) sharesAddressSpace(o Pool) bool {
 }
 
 // CheckPools returns the pools that are disabled, by name, with the reason. If two pools overlap that must
-// not, the newer one is disabled.
-func CheckPools(pools []Pool) map[string]Problem {
+// not, the newer one is disabled. A pool among invalid of which pools has no version counts with the addresses in its
+// status: containers may have them.
+func CheckPools(pools []Pool, invalid ...*InvalidObject) map[string]Problem {
 	type addresses struct {
 		pool           Pool
 		ranges, sorted []netipx.IPRange
 	}
 	problems := make(map[string]Problem)
 	var older []addresses
-	for _, p := range slices.SortedFunc(slices.Values(pools), CompareAge) {
+	all, undecoded := slices.Clone(pools), make(map[string]bool)
+	for _, o := range invalid {
+		if o.Kind == PoolKind && !slices.ContainsFunc(pools, func(p Pool) bool { return p.Name == o.Name }) {
+			all, undecoded[o.Name] = append(all, o.AsPool()), true
+		}
+	}
+	for _, p := range slices.SortedFunc(slices.Values(all), CompareAge) {
+		if undecoded[p.Name] {
+			older = append(older, addresses{p, p.reportedAddresses(), p.reportedAddresses()})
+			continue
+		}
 		loaded, err := p.IPAM()
 		if err != nil {
 			problems[p.Name] = Problem{v1alpha1.ReasonInvalid, err.Error()}
@@ -210,6 +221,16 @@ func overlap(a, b []netipx.IPRange) bool {
 		}
 	}
 	return false
+}
+
+// reportedAddresses returns the addresses that the pool had when the controller last found it valid, in order.
+func (p Pool) reportedAddresses() (all []netipx.IPRange) {
+	for _, text := range p.Status.Addresses {
+		if r, err := netipx.ParseIPRange(text); err == nil {
+			all = append(all, r)
+		}
+	}
+	return all
 }
 
 // CheckBlocks returns the pools, by name, in whose ranges a node holds a block of another pool of the same address space, with the reason. This

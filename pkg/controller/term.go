@@ -84,7 +84,7 @@ func (t *term) read(invalid []*datastore.InvalidObject) *cluster {
 		}
 		c.invalid[o.Kind][o.Name] = o
 	}
-	c.disabled, t.usable = datastore.CheckPools(c.pools), make(map[string]ipam.Pool)
+	c.disabled, t.usable = datastore.CheckPools(c.pools, invalid...), make(map[string]ipam.Pool)
 	for _, p := range c.pools {
 		if loaded, err := p.IPAM(); err == nil && c.disabled[p.Name].Reason == "" {
 			t.usable[p.UID] = loaded

@@ -717,3 +717,25 @@ func TestNodeDeleted(t *testing.T) {
 	b.SetFaults(nil)
 	eventually(t, "connected again", func() bool { return n.Err() == nil })
 }
+
+// TestOverlapWithInvalidPool: a pool that overlaps an older one stays disabled if that becomes invalid, also for an agent
+// that has never read a valid version of it. Containers still have its addresses.
+func TestOverlapWithInvalidPool(t *testing.T) {
+	t.Parallel()
+	b := datastoretest.NewFake()
+	c := datastore.Client{Backend: b}
+	const ranges = "{subnet: 192.0.2.0/24, start: 192.0.2.7, end: 192.0.2.7}"
+	putPool(t, b, "older", "ipv4: {ranges: ["+ranges+"]}")
+	n1 := start(t, b, "n1", t.TempDir())
+	first, err := n1.add(t, "older", "a")
+	if err != nil {
+		t.Fatal(err)
+	}
+	eventually(t, "a status", func() bool { p, _ := c.Pool(t.Context(), "older"); return p.Status.Usable > 0 })
+	putPool(t, b, "newer", "ipv4: {ranges: ["+ranges+"]}")
+	datastoretest.Put(t, c, datastore.PoolKind, "older", "ipv4: {ranges: ["+ranges+", "+ranges+"]}") // the schema accepts it
+	second, err := start(t, b, "n2", t.TempDir()).add(t, "newer", "b")
+	if err == nil || !strings.Contains(err.Error(), `overlaps pool "older"`) {
+		t.Errorf("one container has %s, and another gets %s, %v", first, second, err)
+	}
+}

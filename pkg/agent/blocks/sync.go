@@ -36,7 +36,7 @@ type ledgerPools struct {
 func (t *Task) setPools(ctx context.Context, now *state.Snapshot) error {
 	var use []ipam.Pool
 	all := now.Cluster.Pools
-	reasons, pools := datastore.CheckPools(all), make(map[string]block.Pool)
+	reasons, pools := datastore.CheckPools(all, now.Cluster.Invalid...), make(map[string]block.Pool)
 	for _, p := range all {
 		loaded, err := t.onNode(p, now)
 		if reasons[p.Name].Reason != "" || err != nil {

@@ -44,7 +44,8 @@ func (t *Task) Sync(_ context.Context, now *state.Snapshot) (out state.Status, e
 	if !now.Cluster.Synced || !hasLabels || now.Ranges == nil || now.Ledger.Networks == nil {
 		return out, nil
 	}
-	problems, poolProblems := datastore.CheckNetworks(now.Cluster.Networks, now.Cluster.Pools), datastore.CheckPools(now.Cluster.Pools)
+	problems := datastore.CheckNetworks(now.Cluster.Networks, now.Cluster.Pools)
+	poolProblems := datastore.CheckPools(now.Cluster.Pools, now.Cluster.Invalid...)
 	out.Readiness = &state.Readiness{}
 	for _, n := range now.Cluster.Networks {
 		s := v1alpha1.NodeNetwork{Name: v1alpha1.Name(n.Name), ObservedGeneration: n.Generation, Excluded: !n.SelectsNode(labels),
