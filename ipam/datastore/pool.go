@@ -158,12 +158,12 @@ func (p Pool) sharesAddressSpace(o Pool) bool {
 }
 
 // CheckPools returns the pools that are disabled, by name, with the reason. If two pools overlap that must
-// not, the newer one is disabled. A pool among invalid of which pools has no version counts with the addresses in its
-// status: containers may have them.
+// not, the newer one is disabled. The addresses in the status of the older one count too, since containers may have them:
+// those that were removed from it, and those of a pool among invalid of which pools has no version.
 func CheckPools(pools []Pool, invalid ...*InvalidObject) map[string]Problem {
 	type addresses struct {
-		pool           Pool
-		ranges, sorted []netipx.IPRange
+		pool                     Pool
+		ranges, sorted, reported []netipx.IPRange
 	}
 	problems := make(map[string]Problem)
 	var older []addresses
@@ -175,7 +175,7 @@ func CheckPools(pools []Pool, invalid ...*InvalidObject) map[string]Problem {
 	}
 	for _, p := range slices.SortedFunc(slices.Values(all), CompareAge) {
 		if undecoded[p.Name] {
-			older = append(older, addresses{p, p.reportedAddresses(), p.reportedAddresses()})
+			older = append(older, addresses{pool: p, ranges: p.reportedAddresses(), sorted: p.reportedAddresses()})
 			continue
 		}
 		loaded, err := p.IPAM()
@@ -183,7 +183,7 @@ func CheckPools(pools []Pool, invalid ...*InvalidObject) map[string]Problem {
 			problems[p.Name] = Problem{v1alpha1.ReasonInvalid, err.Error()}
 			continue
 		}
-		a := addresses{pool: p}
+		a := addresses{pool: p, reported: p.reportedAddresses()}
 		for _, set := range loaded.RangeSets {
 			for _, r := range set {
 				a.ranges = append(a.ranges, blocksOf(r, loaded.BlockOf(r.First).Bits())) // nodes hold whole blocks
@@ -197,9 +197,13 @@ func CheckPools(pools []Pool, invalid ...*InvalidObject) map[string]Problem {
 			if problems[p.Name] != (Problem{}) {
 				break
 			}
-			if p.sharesAddressSpace(o.pool) && overlap(a.sorted, o.sorted) {
-				i := slices.IndexFunc(a.ranges, func(r netipx.IPRange) bool { return slices.ContainsFunc(o.ranges, r.Overlaps) })
-				problems[p.Name] = Problem{v1alpha1.ReasonOverlap, fmt.Sprintf("%s overlaps pool %q, which is older", a.ranges[i], o.pool.Name)}
+			switch {
+			case !p.sharesAddressSpace(o.pool):
+			case overlap(a.sorted, o.sorted):
+				problems[p.Name] = Problem{v1alpha1.ReasonOverlap, fmt.Sprintf("%s overlaps pool %q, which is older", firstIn(a.ranges, o.ranges), o.pool.Name)}
+			case overlap(a.sorted, o.reported):
+				problems[p.Name] = Problem{v1alpha1.ReasonOverlap, fmt.Sprintf("%s overlaps addresses that were removed from pool %q, "+
+					"and that nodes still hold; restart the containers that its status names", firstIn(a.ranges, o.reported), o.pool.Name)}
 			}
 		}
 		older = append(older, a)
@@ -221,6 +225,11 @@ func overlap(a, b []netipx.IPRange) bool {
 		}
 	}
 	return false
+}
+
+// firstIn returns the first range of a that overlaps one of b. There must be one.
+func firstIn(a, b []netipx.IPRange) netipx.IPRange {
+	return a[slices.IndexFunc(a, func(r netipx.IPRange) bool { return slices.ContainsFunc(b, r.Overlaps) })]
 }
 
 // reportedAddresses returns the addresses that the pool had when the controller last found it valid, in order.
@@ -290,7 +299,11 @@ func (v *clusterView) addPool(p Pool) error {
 	if err != nil {
 		return err
 	}
-	before := v.pools
+	before := slices.Clone(v.pools)
+	for i := range before {
+		before[i].Status.Addresses = nil // the status may be behind, and CheckBlocks is exact
+	}
+	p.Status.Addresses = nil
 	after := append(slices.DeleteFunc(slices.Clone(before), func(o Pool) bool { return o.Name == p.Name }), p)
 	for _, problems := range [][2]map[string]Problem{{CheckPools(before), CheckPools(after)}, {CheckBlocks(before, held), CheckBlocks(after, held)}} {
 		for name, problem := range problems[1] {

@@ -77,7 +77,7 @@ func (c *cluster) poolStatus(p datastore.Pool) (v1alpha1.IPPoolStatus, datastore
 func (t *term) writePoolStatus(ctx context.Context, p datastore.Pool, s v1alpha1.IPPoolStatus) {
 	old := p.Status
 	wait := interval(old.Conditions, s.Conditions, [2]int64{old.Free, s.Free}, [2]int64{int64(old.Nodes), int64(s.Nodes)})
-	if s.Usable != old.Usable {
+	if s.Usable != old.Usable || !slices.Equal(s.Addresses, old.Addresses) { // other pools may wait for the addresses
 		wait = 0
 	}
 	if !t.writeStatus(ctx, statusChange{datastore.PoolKind, p.Meta, old, s, wait}) {

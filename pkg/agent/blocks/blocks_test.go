@@ -739,3 +739,31 @@ func TestOverlapWithInvalidPool(t *testing.T) {
 		t.Errorf("one container has %s, and another gets %s, %v", first, second, err)
 	}
 }
+
+// TestMovedRange: a range that is moved to a new pool is not used there while a container has an address of it from the
+// former one. The API server of Kubernetes accepts such a change.
+func TestMovedRange(t *testing.T) {
+	t.Parallel()
+	b := datastoretest.NewFake()
+	const moved = "ipv4: {ranges: [{subnet: 192.0.2.0/24, start: 192.0.2.7, end: 192.0.2.7}]}"
+	putPool(t, b, "older", "cooldown: 0s, "+moved)
+	n1 := start(t, b, "n1", t.TempDir())
+	first, err := n1.add(t, "older", "a")
+	if err != nil {
+		t.Fatal(err)
+	}
+	eventually(t, "a status", func() bool {
+		p, _ := n1.Client.Pool(t.Context(), "older")
+		return p.Status.Usable > 0
+	})
+	putPool(t, b, "older", "cooldown: 0s, ipv4: {ranges: [{subnet: 198.51.100.0/24}]}")
+	putPool(t, b, "newer", moved)
+	n2 := start(t, b, "n2", t.TempDir())
+	if second, err := n2.add(t, "newer", "b"); err == nil || !strings.Contains(err.Error(), `removed from pool "older"`) {
+		t.Fatalf("one container has %s, and another gets %s, %v", first, second, err)
+	}
+	if _, err := n1.Ledger.Release(t.Context(), ipam.ReleaseRequest{Attachment: ipam.AttachmentID{Network: "lan", ContainerID: "a", IfName: "eth0"}}); err != nil {
+		t.Fatal(err)
+	}
+	eventually(t, "an address of the new pool", func() bool { _, err := n2.add(t, "newer", "b"); return err == nil })
+}
