@@ -53,13 +53,16 @@ func TestCache(t *testing.T) {
 		client := datastore.Client{Backend: b}
 		mine := datastore.Selector{Node: "me"}
 		first := claim(t, client, 1, "me")
+		b.SetConnected(false)
 		c := run(t, b)
 		changes := c.Subscribe()
 		c.SelectBlocks("test", mine)
+		synctest.Wait()
 		if _, ok := c.Blocks(mine); ok || c.Status().Synced {
 			t.Error("synced before a list")
 		}
-		synctest.Wait()
+		b.SetConnected(true)
+		time.Sleep(time.Minute)
 		<-changes
 		second := claim(t, client, 2, "me")
 		claim(t, client, 3, "other")
