@@ -159,7 +159,8 @@ func (p Pool) sharesAddressSpace(o Pool) bool {
 
 // CheckPools returns the pools that are disabled, by name, with the reason. If two pools overlap that must
 // not, the newer one is disabled. The addresses in the status of the older one count too, since containers may have them:
-// those that were removed from it, and those of a pool among invalid of which pools has no version.
+// those that were removed from it, and those of a pool among invalid of which pools has no version. If only the status of
+// the newer pool has the addresses, the older one has grown over them, and is disabled instead.
 func CheckPools(pools []Pool, invalid ...*InvalidObject) map[string]Problem {
 	type addresses struct {
 		pool                     Pool
@@ -199,6 +200,9 @@ func CheckPools(pools []Pool, invalid ...*InvalidObject) map[string]Problem {
 			}
 			switch {
 			case !p.sharesAddressSpace(o.pool):
+			case overlap(a.reported, o.sorted) && !overlap(a.sorted, o.reported):
+				problems[o.pool.Name] = cmp.Or(problems[o.pool.Name], Problem{v1alpha1.ReasonOverlap,
+					fmt.Sprintf("%s overlaps pool %q, which had the addresses first", firstIn(o.ranges, a.reported), p.Name)})
 			case overlap(a.sorted, o.sorted):
 				problems[p.Name] = Problem{v1alpha1.ReasonOverlap, fmt.Sprintf("%s overlaps pool %q, which is older", firstIn(a.ranges, o.ranges), o.pool.Name)}
 			case overlap(a.sorted, o.reported):

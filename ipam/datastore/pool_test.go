@@ -111,3 +111,19 @@ func TestCheckNetworks(t *testing.T) {
 		t.Errorf("(-want +got)\n%s", diff)
 	}
 }
+
+// TestGrownPool: Kubernetes accepts that an older pool grows over a newer one. It must not allocate the addresses of that
+// pool's containers.
+func TestGrownPool(t *testing.T) {
+	t.Parallel()
+	older := datastoretest.Pool("older", "ipv4: {ranges: [{subnet: 10.5.0.0/24}]}")
+	older.Created, older.Status.Addresses = 1, []string{"10.5.0.1-10.5.0.99"}
+	newer := datastoretest.Pool("newer", "ipv4: {ranges: [{subnet: 10.5.0.0/24, start: 10.5.0.100}]}")
+	newer.Created, newer.Status.Addresses = 2, []string{"10.5.0.100-10.5.0.254"}
+	want := map[string]datastore.Problem{
+		"older": {Reason: "Overlap", Message: `10.5.0.1-10.5.0.254 overlaps pool "newer", which had the addresses first`},
+	}
+	if diff := cmp.Diff(want, datastore.CheckPools([]datastore.Pool{older, newer})); diff != "" {
+		t.Errorf("(-want +got)\n%s", diff)
+	}
+}

@@ -62,6 +62,9 @@ func (c *cluster) poolStatus(p datastore.Pool) (v1alpha1.IPPoolStatus, datastore
 			"the gateway is in use: %s; correct the gateway, or restart what uses it", enumerate(removed.gateways, len(removed.gateways)))}
 	}
 	s.Addresses, s.Conditions = removed.tracked, withReady(p.Status.Conditions, p.Meta, problem)
+	if problem.Reason == v1alpha1.ReasonOverlap {
+		s.Addresses = p.Status.Addresses // the new ones belong to another pool
+	}
 	if len(removed.inUse) == 0 {
 		meta.RemoveStatusCondition(&s.Conditions, v1alpha1.ConditionRemovedAddressesInUse)
 		return s, problem
