@@ -198,6 +198,8 @@ type Derived struct {
 	PoolRoutes bool           `json:"poolRoutes,omitempty"`
 	Routes     []Route        `json:"routes,omitempty"`
 	Replaced   []netip.Prefix `json:"replaced,omitempty"`
+	// Gateways has that of each address at the ADD, if PoolRoutes is set. They do not change.
+	Gateways []netip.Addr `json:"gateways,omitempty"`
 	// ReachesHost: the container has hostAccess or services. HostAddresses are those that the parent had, and Services
 	// the prefixes that the container reaches through one of them.
 	ReachesHost   bool           `json:"reachesHost,omitempty"`

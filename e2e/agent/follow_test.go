@@ -117,6 +117,12 @@ func TestFollowPoolRoutes(t *testing.T) {
 	e2etest.Eventually(t, "CHECK succeeds", func() bool { return plain.CNI.Check(t.Context(), plain.Conf, plain.Runtime) == nil })
 	e2etest.IP(t, plain.Namespace, "route del 10.3.0.0/16")
 	e2etest.WantErrorText(t, "CHECK", plain.CNI.Check(t.Context(), plain.Conf, plain.Runtime), "has no route 10.3.0.0/16")
+
+	// The gateway does not follow, and the node says so.
+	c.Apply(strings.Replace(lanPool(""), "192.0.2.254", "192.0.2.252", 1))
+	h.WantStatus(`2 containers of network "lan" have a gateway that their pool no longer has`)
+	c.Apply(lanPool(""))
+	h.WantStatus()
 }
 
 // TestFollowServices: running containers, with and without guard, reach the Services that their Network has now, through the

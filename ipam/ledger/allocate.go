@@ -209,6 +209,9 @@ func (t *tx) store(out *ipam.Allocation, req ipam.AllocateRequest, choices []cho
 	}
 	for _, c := range choices {
 		next.Addresses, out.Addresses = append(next.Addresses, c.addr), append(out.Addresses, c.ipRange.Address(c.addr))
+		if req.Derived.PoolRoutes {
+			next.Derived.Gateways = append(next.Derived.Gateways, c.ipRange.Gateway)
+		}
 	}
 	// A repeated ADD in the same namespace changes nothing.
 	if out.Existing {

@@ -50,7 +50,7 @@ func (t Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status, 
 	defer h.Close()
 	s := newSources(now, h)
 	var errs []error
-	withoutHost := make(map[string]int) // by network
+	withoutHost, oldGateway := make(map[string]int), make(map[string]int) // by network
 	for _, a := range now.Ledger.Attachments {
 		if time.Since(a.Since).Abs() < minAge {
 			out.Again = minAge
@@ -58,6 +58,9 @@ func (t Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status, 
 		}
 		if len(s.services[a.Attachment.Network]) > 0 && !a.Derived.ReachesHost && a.Derived.Parent != "" && a.PoolUID != "" {
 			withoutHost[a.Attachment.Network]++
+		}
+		if s.hasOldGateway(a) {
+			oldGateway[a.Attachment.Network]++
 		}
 		if reflect.DeepEqual(s.wanted(a), a.Derived) {
 			continue
@@ -69,6 +72,10 @@ func (t Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status, 
 	for _, name := range slices.Sorted(maps.Keys(withoutHost)) {
 		out.Problem("ServicesNotReachable", fmt.Sprintf("%d containers were attached to network %q before it had services, and have no way to the host", withoutHost[name], name),
 			"restart them")
+	}
+	for _, name := range slices.Sorted(maps.Keys(oldGateway)) {
+		out.Problem("GatewayChanged", fmt.Sprintf("%d containers of network %q have a gateway that their pool no longer has", oldGateway[name], name),
+			"restart them, or undo the change")
 	}
 	if len(errs) > 1 { // one cause may concern all containers
 		return out, fmt.Errorf("%w (and %d more)", errs[0], len(errs)-1)

@@ -20,16 +20,16 @@ type sources struct {
 	host state.Host
 	// mtus are those of the host's interfaces, by the name in ipam.Derived.MTUOf; 0 for one that is missing.
 	mtus map[string]int
-	// routes of the cluster pools by UID, and services of the networks by name.
-	routes   map[string][]ipam.Route
+	// pools of the cluster by UID, and services of the networks by name.
+	pools    map[string]ipam.Pool
 	services map[string][]netip.Prefix
 }
 
 func newSources(now *state.Snapshot, h *rtnl.Handle) *sources {
-	s := &sources{nl: h, host: now.Host, mtus: map[string]int{"": 0}, routes: make(map[string][]ipam.Route), services: make(map[string][]netip.Prefix)}
+	s := &sources{nl: h, host: now.Host, mtus: map[string]int{"": 0}, pools: make(map[string]ipam.Pool), services: make(map[string][]netip.Prefix)}
 	for _, p := range now.Cluster.Pools {
 		if pool, err := p.IPAM(); err == nil {
-			s.routes[p.UID] = pool.Routes
+			s.pools[p.UID] = pool
 		}
 	}
 	for _, n := range now.Cluster.Networks {
@@ -48,7 +48,8 @@ func (s *sources) wanted(a ipam.AttachmentRecord) ipam.Derived {
 		s.mtus[d.MTUOf] = l.MTU
 	}
 	d.MTU = cmp.Or(s.mtus[d.MTUOf], d.MTU)
-	if routes, known := s.routes[a.PoolUID]; known && d.PoolRoutes && !slices.EqualFunc(routes, d.Routes, ipam.Route.Equal) {
+	pool, known := s.pools[a.PoolUID]
+	if routes := pool.Routes; known && d.PoolRoutes && !slices.EqualFunc(routes, d.Routes, ipam.Route.Equal) {
 		for _, r := range d.Routes {
 			if !slices.ContainsFunc(routes, r.Equal) && !slices.Contains(d.Replaced, r.Dst) {
 				d.Replaced = append(slices.Clip(d.Replaced), r.Dst)
@@ -68,6 +69,16 @@ func (s *sources) wanted(a ipam.AttachmentRecord) ipam.Derived {
 		d.Services = services
 	}
 	return d
+}
+
+// hasOldGateway reports whether the range of one of the container's addresses has another gateway than at the ADD.
+func (s *sources) hasOldGateway(a ipam.AttachmentRecord) bool {
+	for i, gateway := range a.Derived.Gateways {
+		if _, r, ok := s.pools[a.PoolUID].FindRequested(a.Addresses[i]); ok && r.Gateway != gateway {
+			return true
+		}
+	}
+	return false
 }
 
 // hostAddresses returns the host's addresses, in the order of old if they are the same. Those of an address family stay
