@@ -139,6 +139,10 @@ func (t *term) writeNetworkStatus(ctx context.Context, n datastore.Network, s v1
 	pair := func(a, b int32) [2]int64 { return [2]int64{int64(a), int64(b)} }
 	wait := interval(old.Conditions, s.Conditions,
 		pair(old.Nodes, s.Nodes), pair(old.Nodes-old.ReadyNodes, s.Nodes-s.ReadyNodes), pair(old.OutdatedPods, s.OutdatedPods))
+	// The reason of the first node is in the message of the condition, where somebody may be waiting for it.
+	if a, b := old.NotReadyNodes, s.NotReadyNodes; len(a) > 0 && len(b) > 0 && a[0].Name == b[0].Name && a[0].Message != b[0].Message {
+		wait = min(wait, largeInterval)
+	}
 	if s.VNI != old.VNI {
 		wait = 0
 	}

@@ -191,3 +191,17 @@ func TestManyNodes(t *testing.T) {
 		}
 	})
 }
+
+// TestNewReason: the condition follows the reason of a node within seconds, although no number changes.
+func TestNewReason(t *testing.T) {
+	run(t, func(f *fixture) {
+		f.put(datastore.NetworkKind, "lan", macvlan)
+		f.node("n1", "")
+		f.report("n1", "no VNI yet", 0, "lan")
+		f.start()
+		f.during(settle)
+		f.report("n1", "no default route", 0, "lan")
+		f.during(settle)
+		f.wantReady(datastore.NetworkKind, "lan", "False NoNodeReady: the network works on 0 of 1 nodes, not on n1; n1: no default route")
+	})
+}
