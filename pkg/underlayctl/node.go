@@ -2,6 +2,7 @@ package underlayctl
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -172,8 +173,13 @@ func freeBlocks(cmd *cobra.Command, c datastore.Client, node datastore.NodeID) e
 		}
 		pools[p.UID] = loaded
 	}
-	_, err = block.NewLeader(c, func() map[string]ipam.Pool { return pools }).RemoveNode(cmd.Context(), node, true)
-	return err
+	leader := block.NewLeader(c, func() map[string]ipam.Pool { return pools })
+	for {
+		// The controller also sees that the node is gone, and requests the release of the same blocks.
+		if _, err := leader.RemoveNode(cmd.Context(), node, true); !errors.Is(err, datastore.ErrConflict) {
+			return err
+		}
+	}
 }
 
 func (a *app) nodeStartOffline() *cobra.Command {
