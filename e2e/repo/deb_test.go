@@ -67,7 +67,8 @@ func TestDebLinks(t *testing.T) {
 			return err
 		}
 		text, err := os.ReadFile(path)
-		for _, link := range regexp.MustCompile(`\]\(([^)#\s]+)`).FindAllStringSubmatch(string(text), -1) {
+		prose := regexp.MustCompile("`[^`\n]+`").ReplaceAllString(string(text), "code") // a regular expression may look like a link
+		for _, link := range regexp.MustCompile(`\]\(([^)#\s]+)`).FindAllStringSubmatch(prose, -1) {
 			if strings.Contains(link[1], "://") {
 				continue
 			}

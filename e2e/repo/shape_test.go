@@ -149,7 +149,7 @@ func TestAlertJobs(t *testing.T) {
 	jobs := regexp.MustCompile("^(?:" + find("conf/kubernetes/chart/files/alerts.yaml", `up\{job=~"(.+?)"\} == 0`) + ")$")
 	for _, job := range []string{
 		find("conf/examples/prometheus/scrape.yaml", `job_name: (\S+)`),
-		"kube-system/" + find("conf/kubernetes/chart/templates/monitoring.yaml", `kind: PodMonitor\nmetadata:\n  name: (\S+)`),
+		"kube-system/" + find("conf/kubernetes/chart/templates/monitoring.yaml", `range ternary \(list "(\S+)".*\n.*\nkind: PodMonitor`), // that of the agents
 	} {
 		if !jobs.MatchString(job) {
 			t.Errorf("no alert fires for the job %s", job)

@@ -1,6 +1,7 @@
 package vxlan_test
 
 import (
+	"encoding/json"
 	"errors"
 	"fmt"
 	"net/netip"
@@ -227,7 +228,11 @@ func TestSegmentOfNetwork(t *testing.T) {
 	r1, r2 := e2etest.Attach(t, h1.Host, "r1", conf), e2etest.Attach(t, h2.Host, "r2", conf)
 	_, err = h1.CNI(e2etest.Ours).Add(t.Context(), strings.Replace(conf, `"tenant":"red"`, `"tenant":"blue"`, 1), rt)
 	e2etest.WantError(t, err, e2etest.CodeConfig, `tenant: network "lan" belongs to tenant "red"`)
-	waitEndpoints(h1, 4096, 2)
+	var network struct{ Status struct{ VNI int } }
+	if err := json.Unmarshal([]byte(h1.Ctl("get", "network", "lan", "-o", "json")), &network); err != nil {
+		t.Fatal(err)
+	}
+	waitEndpoints(h1, network.Status.VNI, 2)
 	e2etest.PingBoth(t, r1.Station, r2.Station)
 	h1.StopAgent(syscall.SIGKILL)
 	r3 := e2etest.Attach(t, h1.Host, "r3", conf)
