@@ -30,7 +30,7 @@ type Handle struct {
 	// closing is held for reading during each request. A closed handle of the library must not be used: it would
 	// send to the namespace of the calling thread.
 	closing sync.RWMutex
-	library *netlink.Handle // nil after Close
+	netlink *netlink.Handle // nil after Close
 	// raw is for batches, and for the requests that the library lacks. The library keeps its socket to itself.
 	raw *nl.SocketHandle
 }
@@ -49,7 +49,7 @@ func Open() (*Handle, error) {
 	// The kernel filters lists by interface, protocol and table. Linux before 4.20 lacks this option.
 	_ = library.SetStrictCheck(true)
 	_ = unix.SetsockoptInt(raw.GetFd(), unix.SOL_NETLINK, unix.NETLINK_GET_STRICT_CHK, 1)
-	return &Handle{library: library, raw: &nl.SocketHandle{Socket: raw}}, nil
+	return &Handle{netlink: library, raw: &nl.SocketHandle{Socket: raw}}, nil
 }
 
 // OpenAt opens a handle on the namespace that fd refers to; a negative fd means that of the calling thread.
@@ -68,10 +68,10 @@ func OpenAt(fd int) (h *Handle, err error) {
 func (h *Handle) Close() {
 	h.closing.Lock()
 	defer h.closing.Unlock()
-	if h.library != nil {
-		h.library.Close()
+	if h.netlink != nil {
+		h.netlink.Close()
 		h.raw.Close()
-		h.library = nil
+		h.netlink = nil
 	}
 }
 
@@ -79,10 +79,10 @@ func (h *Handle) Close() {
 func (h *Handle) use(f func(*netlink.Handle) error) error {
 	h.closing.RLock()
 	defer h.closing.RUnlock()
-	if h.library == nil {
+	if h.netlink == nil {
 		return os.ErrClosed
 	}
-	return f(h.library)
+	return f(h.netlink)
 }
 
 // Netns opens the namespace that the handle is on. Close the descriptor.

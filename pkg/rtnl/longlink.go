@@ -40,8 +40,8 @@ func (h *Handle) reopenLibrary() error {
 	_ = library.SetStrictCheck(true) // as in Open
 	h.closing.Lock()
 	defer h.closing.Unlock()
-	if h.library != nil {
-		h.library, library = library, h.library
+	if h.netlink != nil {
+		h.netlink, library = library, h.netlink
 	}
 	library.Close()
 	return nil
