@@ -200,11 +200,13 @@ type Derived struct {
 	Replaced   []netip.Prefix `json:"replaced,omitempty"`
 	// Gateways has that of each address at the ADD, if PoolRoutes is set. They do not change.
 	Gateways []netip.Addr `json:"gateways,omitempty"`
-	// ReachesHost: the container has hostAccess or services. HostAddresses are those that the parent had, and Services
-	// the prefixes that the container reaches through one of them.
-	ReachesHost   bool           `json:"reachesHost,omitempty"`
-	HostAddresses []netip.Addr   `json:"hostAddresses,omitempty"`
-	Services      []netip.Prefix `json:"services,omitempty"`
+	// ReachesHost: the container has hostAccess or services. HostAddresses are those that the parent had.
+	ReachesHost   bool         `json:"reachesHost,omitempty"`
+	HostAddresses []netip.Addr `json:"hostAddresses,omitempty"`
+	// Services is the revision of the list of prefixes that the container reaches through the host; "" for none. These routes
+	// avoid the subnets of its other interfaces, of which it had OtherInterfaces.
+	Services        string `json:"services,omitempty"`
+	OtherInterfaces int    `json:"otherInterfaces,omitempty"`
 }
 
 // SameVersion reports whether two records were written by the same ADD.

@@ -2,7 +2,6 @@ package ipam
 
 import (
 	"encoding/json"
-	"fmt"
 	"math"
 	"net/netip"
 	"slices"
@@ -97,18 +96,4 @@ func LoadRoute(raw json.RawMessage, path string) (Route, error) {
 		}
 	}
 	return r, nil
-}
-
-// ParsePrefixes parses a list of prefixes, such as the ranges of Kubernetes Services. path is the path of the list, for
-// errors.
-func ParsePrefixes(path string, list []string) ([]netip.Prefix, error) {
-	out := make([]netip.Prefix, len(list))
-	for i, s := range list {
-		p, err := netip.ParsePrefix(s)
-		if err != nil {
-			return nil, FieldErrorf(fmt.Sprintf("%s[%d]", path, i), "%q is not a prefix such as 10.96.0.0/16", s)
-		}
-		out[i] = p.Masked()
-	}
-	return out, nil
 }

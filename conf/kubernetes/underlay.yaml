@@ -29,7 +29,7 @@ metadata:
   name: underlayd
 rules:
   - apiGroups: [underlay-cni.github.io]
-    resources: [ippools, networks, bgpconfigurations]
+    resources: [ippools, networks, bgpconfigurations, serviceaddresssets]
     verbs: [get, list, watch]
   - apiGroups: [underlay-cni.github.io]
     resources: [ipblocks]
@@ -106,6 +106,16 @@ rules:
   - apiGroups: [""]
     resources: [namespaces]
     verbs: [list, watch]
+  # It publishes the addresses of all Services for the agents.
+  - apiGroups: [""]
+    resources: [services]
+    verbs: [list, watch]
+  - apiGroups: [networking.k8s.io]
+    resources: [servicecidrs]
+    verbs: [list, watch]
+  - apiGroups: [underlay-cni.github.io]
+    resources: [serviceaddresssets]
+    verbs: [get, list, watch, create, update]
 ---
 # Source: underlay/templates/rbac.yaml
 # What the roles view, edit and admin of Kubernetes may do.
@@ -119,7 +129,7 @@ metadata:
     rbac.authorization.k8s.io/aggregate-to-admin: "true"
 rules:
   - apiGroups: [underlay-cni.github.io]
-    resources: [ippools, networks, ipblocks, nodeendpoints, nodestates, bgpconfigurations]
+    resources: [ippools, networks, ipblocks, nodeendpoints, nodestates, bgpconfigurations, serviceaddresssets]
     verbs: [get, list, watch]
   - apiGroups: [k8s.cni.cncf.io]
     resources: [network-attachment-definitions, multi-networkpolicies]

@@ -132,13 +132,12 @@ func TestFollowServices(t *testing.T) {
 	c := e2etest.NewCluster(t, 2)
 	h := c.Nodes[1] // the first one has the datastore at its address
 	network := func(services string) string {
-		return lab.Network("lan", "type: Macvlan, ipam: {pool: lan}, macvlan: {parent: eth1, services: ["+services+"]}")
+		return lab.Network("lan", "type: Macvlan, ipam: {pool: lan}, macvlan: {parent: eth1, services: {extraRanges: ["+services+"]}}")
 	}
 	c.Apply(lanPool(""), network(`"10.96.0.0/16", "10.97.0.0/16"`))
-	services := []string{"10.96.0.0/16", "10.97.0.0/16"}
 	all := []*e2etest.Attachment{
-		e2etest.Attach(t, h.Host, "shimmed", h.FromPool("lan", e2etest.Keys{"services": services})),
-		e2etest.Attach(t, h.Host, "guarded", h.FromPool("lan", e2etest.Keys{"services": services, "guard": true})),
+		e2etest.Attach(t, h.Host, "shimmed", h.FromPool("lan", e2etest.Keys{"services": true})),
+		e2etest.Attach(t, h.Host, "guarded", h.FromPool("lan", e2etest.Keys{"services": true, "guard": true})),
 	}
 	e2etest.Attach(t, h.Host, "early", h.FromPool("lan", nil))
 	e2etest.IP(t, h.Namespace, "addr add 10.98.0.1/32 dev lo") // as kube-proxy does with IPVS

@@ -34,7 +34,8 @@ func TestSecondaryNetworks(t *testing.T) {
 				[{"subnet": "2001:db8::/64", "rangeStart": "2001:db8::1%[1]d0", "rangeEnd": "2001:db8::1%[1]d9", "gateway": "2001:db8::2"}]],
 			"routes": [{"dst": "0.0.0.0/0"}, {"dst": "::/0"}]}`, i))}
 		if i == 1 {
-			plugin["services"] = []string{"10.5.0.0/16", "fd05::/32"}
+			plugin["services"] = true
+			e2etest.SetServices(t, b.H1, "lan1", "10.5.0.0/16", "fd05::/32")
 		}
 		networks = append(networks, client.PodNetwork{Name: fmt.Sprint("default/lan", i), IfName: fmt.Sprint("net", i+1), Config: json.RawMessage(e2etest.Chain(t, fmt.Sprint("lan", i), plugin))})
 	}

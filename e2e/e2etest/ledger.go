@@ -2,6 +2,7 @@ package e2etest
 
 import (
 	"errors"
+	"net/netip"
 	"os"
 	"path/filepath"
 	"slices"
@@ -53,6 +54,16 @@ func ReadRecords(t *testing.T, h *lab.Host) (b Records) {
 func LedgerOf(h *lab.Host, found ...ipam.DiscoveredAttachment) *ledger.Ledger {
 	return ledger.New(ledger.Options{RunDir: h.RunDir, AuditLog: filepath.Join(h.DataDir, "audit.jsonl"),
 		Discover: func() ([]ipam.DiscoveredAttachment, error) { return found, nil }})
+}
+
+// SetServices writes the addresses of Services to the ledger of a host without an agent, for one network.
+func SetServices(t *testing.T, h *lab.Host, network string, prefixes ...string) {
+	t.Helper()
+	var list []netip.Prefix
+	for _, p := range prefixes {
+		list = append(list, netip.MustParsePrefix(p))
+	}
+	WantOK(t, "write the Services", LedgerOf(h).SetServices(t.Context(), map[string][]netip.Prefix{network: list}))
 }
 
 // MakeLedger creates the host's ledger as if these attachments had been found in the

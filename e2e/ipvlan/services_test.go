@@ -20,7 +20,8 @@ func TestIpvlanServices(t *testing.T) {
 			b := e2etest.NewIpvlanLAN(t, mode)
 			rpFilter(t, b.H1, lab.Parent, 2)
 			e2etest.Exec(t, b.H1.Namespace, "sysctl", "-qw", "net.ipv4.ip_forward=1")
-			conf := e2etest.IpvlanConf(t, b.H1, mode, "bridge", e2etest.Keys{"services": []string{"10.96.0.0/16"}})
+			e2etest.SetServices(t, b.H1, "lan", "10.96.0.0/16")
+			conf := e2etest.IpvlanConf(t, b.H1, mode, "bridge", e2etest.Keys{"services": true})
 			c1, c2 := e2etest.Attach(t, b.H1, "c1", conf), e2etest.Attach(t, b.H1, "c2", conf)
 			far := e2etest.Attach(t, b.H2, "c3", e2etest.IpvlanConf(t, b.H2, mode, "bridge", nil))
 			// The first rules are what kube-proxy does, the last ones are those of the agent, which has them in nftables.

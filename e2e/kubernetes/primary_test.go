@@ -91,7 +91,7 @@ func TestServices(t *testing.T) {
   ipv6: {ranges: [{subnet: "2001:db8::/64", start: "2001:db8::1000", end: "2001:db8::1fff", gateway: "2001:db8::1"}]}}`
 	for _, guard := range []string{"", ", guard: {}"} {
 		t.Run(fmt.Sprint("guard ", guard != ""), func(t *testing.T) {
-			c := testPrimary(t, pool, `{type: Macvlan, macvlan: {parent: eth1, services: [10.96.0.0/16, "fd00:96::/112"]}, ipam: {pool: pods}`+guard+"}",
+			c := testPrimary(t, pool, `{type: Macvlan, macvlan: {parent: eth1}, ipam: {pool: pods}`+guard+"}",
 				fmt.Sprintf(otherPool, "{namespaceSelector: {}, routes: [{dst: 0.0.0.0/0}], ipv4: {ranges: [{subnet: 192.0.2.0/24, start: 192.0.2.200, end: 192.0.2.209, gateway: 192.0.2.1}]}}", ""), "192.0.2.20")
 			if guard != "" {
 				c.checkServicePolicy()

@@ -12,6 +12,11 @@ func Pool(name, spec string) string { return Manifest("IPPool", name, spec) }
 // Network is Pool for a Network.
 func Network(name, spec string) string { return Manifest("Network", name, spec) }
 
+// ServiceAddresses returns the manifest of the ServiceAddressSet, which the controller writes on Kubernetes.
+func ServiceAddresses(prefixes ...string) string {
+	return Manifest("ServiceAddressSet", "cluster", `prefixes: ["`+strings.Join(prefixes, `", "`)+`"]`)
+}
+
 // Manifest is Pool for an object of any kind.
 func Manifest(kind, name, spec string) string {
 	return fmt.Sprintf("apiVersion: underlay-cni.github.io/v1alpha1\nkind: %s\nmetadata: {name: %q}\nspec: {%s}\n",

@@ -364,7 +364,7 @@ func TestKubernetesRights(t *testing.T) {
 	}
 	want := map[string][]string{
 		"ClusterRole underlayd": {
-			"[underlay-cni.github.io] [ippools networks bgpconfigurations] [get list watch]",
+			"[underlay-cni.github.io] [ippools networks bgpconfigurations serviceaddresssets] [get list watch]",
 			"[underlay-cni.github.io] [ipblocks] [get list watch create update delete]",
 			"[underlay-cni.github.io] [nodeendpoints nodestates] [get list watch create update]",
 			"[underlay-cni.github.io] [nodestates/status] [update]",
@@ -391,13 +391,16 @@ func TestKubernetesRights(t *testing.T) {
 			"[k8s.cni.cncf.io] [network-attachment-definitions] [list watch create update delete]",
 			"[] [nodes] [get list watch]",
 			"[] [namespaces] [list watch]",
+			"[] [services] [list watch]",
+			"[networking.k8s.io] [servicecidrs] [list watch]",
+			"[underlay-cni.github.io] [serviceaddresssets] [get list watch create update]",
 		},
 		"Role underlay-controller": {
 			"[coordination.k8s.io] [leases] [list create delete]",
 			"[coordination.k8s.io] [leases] [get update]",
 		},
 		"ClusterRole underlay-view": {
-			"[underlay-cni.github.io] [ippools networks ipblocks nodeendpoints nodestates bgpconfigurations] [get list watch]",
+			"[underlay-cni.github.io] [ippools networks ipblocks nodeendpoints nodestates bgpconfigurations serviceaddresssets] [get list watch]",
 			"[k8s.cni.cncf.io] [network-attachment-definitions multi-networkpolicies] [get list watch]",
 		},
 		"ClusterRole underlay-edit": {

@@ -153,7 +153,7 @@ func (v *clusterView) add(o Object) error {
 			return err
 		}
 		return v.addNetwork(n)
-	case BGPKind:
+	case BGPKind, ServiceAddressKind:
 		return nil
 	}
 	return errors.New("only agents write objects of this kind")

@@ -17,8 +17,8 @@ import (
 // firstDelay and maxDelay limit the exponential backoff.
 const firstDelay, maxDelay = time.Second, 30 * time.Second
 
-// Cache keeps copies of all pools, networks and nodes, and of selected blocks, states of nodes and BGP configurations,
-// updated by watches. The copies may be out of date. Callers must not modify them.
+// Cache keeps copies of all pools, networks and nodes, and of selected blocks, states of nodes, BGP configurations and
+// addresses of Services, updated by watches. The copies may be out of date. Callers must not modify them.
 type Cache struct {
 	backend  Backend
 	pools    *collection[Pool]
@@ -29,6 +29,7 @@ type Cache struct {
 	blocks      selection[Block]
 	nodeStates  selection[NodeState]
 	bgp         selection[BGPConfiguration]
+	services    selection[ServiceAddressSet]
 	ctx         context.Context // of Run; nil while it does not run
 	running     sync.WaitGroup
 	subscribers []subscriber
@@ -44,6 +45,7 @@ func NewCache(b Backend) *Cache {
 	c := &Cache{backend: b}
 	c.pools, c.networks, c.nodes = newCollection(c, pools, Selector{}), newCollection(c, networks, Selector{}), newCollection(c, nodes, Selector{})
 	c.blocks, c.nodeStates, c.bgp = newSelection(c, blocks), newSelection(c, nodeStates), newSelection(c, bgpConfigurations)
+	c.services = newSelection(c, serviceAddressSets)
 	return c
 }
 
@@ -57,6 +59,7 @@ func (c *Cache) Run(ctx context.Context) error {
 	c.blocks.startLocked()
 	c.nodeStates.startLocked()
 	c.bgp.startLocked()
+	c.services.startLocked()
 	c.mu.Unlock()
 	<-ctx.Done()
 	c.mu.Lock()
@@ -97,6 +100,19 @@ func (c *Cache) SelectBGPConfigurations() { c.bgp.set("", []Selector{{}}) }
 func (c *Cache) BGPConfigurations() []BGPConfiguration {
 	all, _ := c.bgp.get(Selector{})
 	return all
+}
+
+// SelectServiceAddresses has the cache keep the ServiceAddressSet.
+func (c *Cache) SelectServiceAddresses() {
+	c.services.set("", []Selector{{Name: v1alpha1.ServiceAddressSetName}})
+}
+
+// ServiceAddresses returns the ServiceAddressSet; nil if there is none, or it has not been read.
+func (c *Cache) ServiceAddresses() *ServiceAddressSet {
+	if all, _ := c.services.get(Selector{Name: v1alpha1.ServiceAddressSetName}); len(all) > 0 {
+		return &all[0]
+	}
+	return nil
 }
 
 // selection has a collection for each selector that a user of the cache has set. Cache.mu protects it.
@@ -180,7 +196,7 @@ type CacheStatus struct {
 func (c *Cache) Status() CacheStatus {
 	c.mu.Lock()
 	states := slices.Concat([]state{c.pools.state(), c.networks.state(), c.nodes.state()}, c.blocks.statesLocked(), c.nodeStates.statesLocked(),
-		c.bgp.statesLocked())
+		c.bgp.statesLocked(), c.services.statesLocked())
 	c.mu.Unlock()
 	out := CacheStatus{Synced: true}
 	for _, s := range states {

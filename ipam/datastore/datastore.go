@@ -55,11 +55,13 @@ const (
 	NodeKind      Kind = "NodeEndpoint"
 	NodeStateKind Kind = "NodeState"
 	BGPKind       Kind = "BGPConfiguration"
+
+	ServiceAddressKind Kind = "ServiceAddressSet"
 )
 
 // Kinds returns all kinds, each before those that refer to it.
 func Kinds() []Kind {
-	return []Kind{PoolKind, NetworkKind, BGPKind, NodeKind, NodeStateKind, BlockKind}
+	return []Kind{PoolKind, NetworkKind, BGPKind, ServiceAddressKind, NodeKind, NodeStateKind, BlockKind}
 }
 
 // Resource returns the name of the kind in paths and keys, such as "ippools".

@@ -6,6 +6,7 @@ import (
 	"crypto/sha256"
 	"encoding/binary"
 	"fmt"
+	"net/netip"
 	"slices"
 
 	"k8s.io/utils/ptr"
@@ -101,12 +102,45 @@ func (n Network) Routing() v1alpha1.Routing {
 	return ptr.Deref(n.Spec.VXLAN, v1alpha1.VXLAN{}).Routing
 }
 
-// Services returns the ranges of Kubernetes Services that pods reach by their node.
-func (n Network) Services() (prefixes []string) {
-	for _, p := range n.OnParent().Services {
-		prefixes = append(prefixes, string(p))
+// HasServices reports whether pods of a macvlan or ipvlan network reach Services through their node.
+func (n Network) HasServices() bool { return n.OnParent().Services != nil }
+
+// ExtraRanges returns what pods reach through their node besides Services.
+func (n Network) ExtraRanges() (prefixes []netip.Prefix) {
+	for _, text := range ptr.Deref(n.OnParent().Services, v1alpha1.Services{}).ExtraRanges {
+		if p, err := netip.ParsePrefix(string(text)); err == nil { // admission refuses others
+			prefixes = append(prefixes, p)
+		}
 	}
 	return prefixes
+}
+
+// AsPrimary returns the network as the primary network of pods, which always reach Services.
+func (n Network) AsPrimary() Network {
+	n.Spec = *n.Spec.DeepCopy()
+	if m := n.Spec.Macvlan; m != nil {
+		m.Services = cmp.Or(m.Services, &v1alpha1.Services{})
+	}
+	if i := n.Spec.IPVlan; i != nil {
+		i.Services = cmp.Or(i.Services, &v1alpha1.Services{})
+	}
+	return n
+}
+
+// CheckPrimary returns why the network cannot be the primary network of pods. Admission has the same rules for services.
+func (n Network) CheckPrimary() error {
+	switch s := n.Spec; {
+	case s.Type == v1alpha1.NetworkSegment:
+		return ipam.FieldErrorf("spec.type", "pods of a Segment do not reach their node; use another type")
+	case n.Pool() == "":
+		return ipam.FieldErrorf("spec.ipam", "pods need addresses; name a pool")
+	case s.Guard != nil:
+	case s.Macvlan != nil && cmp.Or(s.Macvlan.Mode, "Bridge") != "Bridge":
+		return ipam.FieldErrorf("spec.macvlan.mode", "pods do not reach their node in mode %s; use Bridge", s.Macvlan.Mode)
+	case s.IPVlan != nil && cmp.Or(s.IPVlan.Flag, "Bridge") != "Bridge":
+		return ipam.FieldErrorf("spec.ipvlan.flag", "pods do not reach their node with flag %s; use Bridge", s.IPVlan.Flag)
+	}
+	return nil
 }
 
 // CheckNetworks returns the networks that are disabled, by name. If two networks have the same VNI, the newer one is

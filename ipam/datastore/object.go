@@ -109,6 +109,8 @@ func (o Object) Check() (err error) {
 		_, err = networks.decode(o)
 	case BGPKind:
 		_, err = bgpConfigurations.decode(o)
+	case ServiceAddressKind:
+		_, err = serviceAddressSets.decode(o)
 	case BlockKind:
 		_, err = blocks.decode(o)
 	case NodeKind:

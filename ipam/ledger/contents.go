@@ -19,6 +19,8 @@ type Contents struct {
 	Pools map[string]ipam.PoolOnNode
 	// Networks are those of SetNetworks; nil if this ledger never had any.
 	Networks map[string]ipam.NetworkState
+	// Services is the result of ServiceRevisions.
+	Services map[string]string
 	// Pods in the order of their container IDs.
 	Pods []ipam.PodRecord
 }
@@ -27,11 +29,12 @@ type Contents struct {
 func (l *Ledger) Contents(ctx context.Context) (c Contents, err error) {
 	err = l.view(ctx, func(t *tx) error {
 		c = Contents{ID: t.id()}
-		var errs [4]error
+		var errs [5]error
 		c.Attachments, errs[0] = t.attachments(nil)
 		c.Pools, errs[1] = t.poolsOnNode()
 		c.Networks, errs[2] = t.networks()
 		c.Pods, errs[3] = t.pods()
+		c.Services, errs[4] = t.serviceRevisions()
 		return cmp.Or(errs[:]...)
 	})
 	return c, err

@@ -21,7 +21,8 @@ import (
 // An address has one record for each tenant. Local pools and the cluster pools without a tenant belong to the tenant "". If
 // their ranges overlap, an address that one of them has allocated is not free in the others.
 var (
-	// meta: keyBoot -> the boot ID, keyID -> the random ID of this ledger, as text; keyNetworks -> ipam.NetworkState by name.
+	// meta: keyBoot -> the boot ID, keyID -> the random ID of this ledger, as text; keyNetworks -> ipam.NetworkState by name;
+	// keyServices -> revisions by the name of the network; servicesKey -> prefixes.
 	bucketMeta = []byte("meta")
 	// address: tenant, address -> ipam.AddressRecord, for each address that is allocated, in cooldown or quarantined. Expired records stay until
 	// the method expire deletes them, or an allocation replaces them.
@@ -59,6 +60,7 @@ var (
 	keyBoot     = []byte("boot")
 	keyID       = []byte("id")
 	keyNetworks = []byte("networks")
+	keyServices = []byte("services")
 )
 
 // tx is a bbolt transaction. All records that it writes have the same timestamp, tx.now. Its audit lines are written after the commit.

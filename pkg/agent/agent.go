@@ -111,7 +111,7 @@ func Run(ctx context.Context, c config.Config, pluginDir string, log *slog.Logge
 		cache = datastore.NewCache(backend)
 	}
 	a.state = state.New(state.Config{Ledger: a.ledger, Log: log, DrainFile: c.DrainFile(), Cache: cache, Node: c.Node, Reaches: reaches(c),
-		Labels: c.Labels, Kubernetes: c.Datastore != nil && c.Datastore.Kubernetes != nil})
+		Labels: c.Labels, PrimaryNetwork: c.PrimaryNetwork, Kubernetes: c.Datastore != nil && c.Datastore.Kubernetes != nil})
 	a.plugins = server.Plugins{RunDir: c.RunDir, State: a.state, Log: log}
 	a.api = server.APIConfig{Config: c, Version: Version(), Ledger: a.ledger, State: a.state, Log: log, Events: a.events,
 		Registry: a.metrics, Pending: a.pending}
@@ -186,7 +186,7 @@ func (a *agent) addClusterTasks(backend datastore.Backend) error {
 		routes,
 		firewall.New(firewall.Config{Log: a.log, Registry: a.metrics, AcceptForwarded: a.AcceptForwarded}),
 		networks.Task{Ledger: a.ledger},
-		&readiness.Task{ProbeGuard: func() error { return guard.Probe(a.RunDir) }},
+		&readiness.Task{ProbeGuard: func() error { return guard.Probe(a.RunDir) }, RouteGet: readiness.RouteGet},
 		nodestatus.Task{Client: member.Client, Hostname: a.Hostname},
 		gateways.Task{Ledger: a.ledger, Log: a.log},
 	)

@@ -42,6 +42,9 @@ func Add(ctx context.Context, req *cni.Request, conf *Config) (*current.Result, 
 			return nil, err
 		}
 	}
+	if err := c.waitForServices(ctx); err != nil {
+		return nil, err
+	}
 	const attempts = 16
 	for n := 1; ; n++ {
 		res, err := c.add(ctx)

@@ -63,9 +63,9 @@ type Config struct {
 	VLAN int `json:"vlan"`
 	// HostAccess lets the host reach the container.
 	HostAccess bool `json:"hostAccess"`
-	// Services are the Service CIDRs of Kubernetes, which the container reaches through the
-	// host, where kube-proxy is. They imply HostAccess.
-	Services []string `json:"services"`
+	// Services lets the container reach Kubernetes Services through the host, where kube-proxy is. The agent writes their
+	// addresses to the ledger, for the Network that has the name of the configuration. It implies HostAccess.
+	Services bool `json:"services"`
 	// Guard connects the container through eBPF programs, which check what it sends; see pkg/guard.
 	Guard bool `json:"guard" protects:""`
 	// AllowedAddresses are prefixes of addresses that a guarded container may use besides those of IPAM.
@@ -112,7 +112,8 @@ type call struct {
 	ipamType string            // "" for an attachment without addresses
 	ipam     ipam.Config       // with BuiltinIPAM
 	ips      []cni.RequestedIP // explicitly requested
-	services []netip.Prefix
+	// servicesRevision is that of the list in the ledger, with Config.Services.
+	servicesRevision string
 	// AllowedAddresses, AllowedMACs and AllowedEtherTypes, parsed.
 	allowed     []netip.Prefix
 	allowedMACs []ipam.MACRange
@@ -141,9 +142,6 @@ func newCall(req *cni.Request, conf *Config) (*call, error) {
 		return nil, err
 	}
 	if _, err := ipam.ParseMACPrefix(c.macPrefix()); err != nil {
-		return nil, err
-	}
-	if c.services, err = ipam.ParsePrefixes("services", conf.Services); err != nil {
 		return nil, err
 	}
 	if err := c.parseGuard(); err != nil {
@@ -199,14 +197,14 @@ func (c *call) validate() error {
 }
 
 // needsHostAccess reports whether the host and the container have to reach each other.
-func (c *Config) needsHostAccess() bool { return c.HostAccess || len(c.Services) > 0 }
+func (c *Config) needsHostAccess() bool { return c.HostAccess || c.Services }
 
 // usesShim reports whether host access needs a host shim. A guarded container reaches the host through the parent.
 func (c *Config) usesShim() bool { return c.needsHostAccess() && !c.Guard }
 
 // hostAccessKey is the key that makes needsHostAccess true.
 func (c *Config) hostAccessKey() string {
-	if len(c.Services) > 0 {
+	if c.Services {
 		return "services"
 	}
 	return "hostAccess"

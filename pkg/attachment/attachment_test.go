@@ -17,7 +17,7 @@ func TestValidate(t *testing.T) {
 		want string
 	}{
 		{"n", Config{VLAN: 100, PluginLinkType: routed}, "vlan: 100: this plugin creates no VLAN sub-interface; create it yourself"},
-		{"n", Config{Services: []string{"10.96.0.0/12"}, PluginLinkType: routed}, "services: not needed: the host and these containers always reach each other"},
+		{"n", Config{Services: true, PluginLinkType: routed}, "services: not needed: the host and these containers always reach each other"},
 		{"n", Config{ConflictDetection: DetectFast, PluginLinkType: routed}, "this type of link cannot probe the network"},
 		{strings.Repeat("n", 156), Config{PluginLinkType: macvlan}, ""},
 		{strings.Repeat("n", 160), Config{PluginLinkType: macvlan}, "use at most 156 bytes"},

@@ -196,5 +196,5 @@ func (a *attempt) configure(ctx context.Context, hostAddrOf map[netip.Prefix]net
 	if err := ConnectContainerToHost(a.containerNL, a.index, hostAddrOf, shimMAC); err != nil {
 		return err
 	}
-	return a.addServiceRoutes(hostAddrOf)
+	return a.addServiceRoutes(ctx, hostAddrOf)
 }

@@ -63,7 +63,7 @@ func (onParent) validateKeys(c *call, noHostAccess string) error {
 		return cni.ConfigErrorf("%s: cannot be combined with linkInContainer: the parent is not on the host", c.hostAccessKey())
 	case c.needsHostAccess() && noHostAccess != "":
 		return cni.ConfigErrorf("%s: %s", c.hostAccessKey(), noHostAccess)
-	case (c.usesShim() || len(c.Services) > 0) && c.ipamType == "":
+	case (c.usesShim() || c.Services) && c.ipamType == "":
 		return cni.ConfigErrorf("%s: needs ipam: the host reaches the container by its address", c.hostAccessKey())
 	case c.RuntimeConfig.Bandwidth.IngressRate > 0 && !c.Guard:
 		return cni.ConfigErrorf("runtimeConfig.bandwidth: ingressRate needs a veth pair; set guard to true, or remove the ingress limit")

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"cmp"
 	"errors"
-	"maps"
 	"math"
 	"net/netip"
 	"slices"
@@ -22,14 +21,14 @@ func (a *attempt) derived() (d ipam.Derived, err error) {
 	if a.LinkInContainer {
 		return d, nil
 	}
-	d.Parent, d.ReachesHost, d.Services = a.parent.Name, a.needsHostAccess(), a.services
+	d.Parent, d.ReachesHost, d.Services = a.parent.Name, a.needsHostAccess(), a.servicesRevision
 	if a.MTU == 0 {
 		d.MTUOf, d.MTU = a.parent.Name, a.parent.MTU
 	}
 	if b, ok := a.PluginLinkType.(Bridged); ok {
 		d.Bridge = b.Bridge
 	}
-	if d.ReachesHost && a.Guard { // others know the host by their permanent neighbour entries
+	if d.ReachesHost && a.Guard || a.Services { // others know the host by their permanent neighbour entries
 		d.HostAddresses, err = a.addressesToExclude()
 		d.HostAddresses = slices.DeleteFunc(d.HostAddresses, netip.Addr.IsLinkLocalUnicast)
 	}
@@ -79,44 +78,16 @@ func (r Running) UpdatePoolRoutes(old, want []ipam.Route, addresses []ipam.Addre
 		}
 		return out
 	}
-	return r.updateRoutes(convert(old, want), convert(want, old), true)
-}
-
-// UpdateServices replaces the routes to the Services old by those to want. hostAddrs are the addresses of the parent.
-func (r Running) UpdateServices(old, want []netip.Prefix, hostAddrs []rtnl.Addr) error {
-	hostAddrOf, err := r.HostAddresses(hostAddrs)
-	if err != nil {
-		return err
-	}
-	var remove, add []rtnl.Route
-	route := func(dst netip.Prefix, host netip.Addr) rtnl.Route {
-		via, _ := r.linkType().nextHop(host, host.Is4())
-		return rtnl.Route{Index: r.Link.Index, Dst: dst, Via: via}
-	}
-	for _, dst := range old {
-		for _, host := range hostAddrs {
-			if !slices.Contains(want, dst) && host.Addr().Is4() == dst.Addr().Is4() {
-				remove = append(remove, route(dst, host.Addr()))
-			}
-		}
-	}
-	addrs := slices.SortedFunc(maps.Keys(hostAddrOf), netip.Prefix.Compare)
-	for _, dst := range want {
-		i := slices.IndexFunc(addrs, func(a netip.Prefix) bool { return a.Addr().Is4() == dst.Addr().Is4() })
-		if i >= 0 && !slices.Contains(old, dst) {
-			add = append(add, route(dst, hostAddrOf[addrs[i]]))
-		}
-	}
-	return r.updateRoutes(remove, add, false)
+	return r.updateRoutes(convert(old, want), convert(want, old))
 }
 
 // sourceMetric is that of the default route which the plugin underlay-networks adds to the table of an interface.
 const sourceMetric = math.MaxInt32
 
 // updateRoutes removes the routes that are still as they were added, and adds those to destinations that have none. A route
-// without a table is in each table that the link's routes were moved or copied to for source-based routing. withMetric: a
+// without a table is in each table that the link's routes were moved or copied to for source-based routing. A
 // new route without a metric gets that of the link's default route, as in addRoutes.
-func (r Running) updateRoutes(remove, add []rtnl.Route, withMetric bool) error {
+func (r Running) updateRoutes(remove, add []rtnl.Route) error {
 	all, err := r.NL.AllRoutes()
 	addrs, addrErr := r.NL.Addrs(r.Link.Index)
 	if err := errors.Join(err, addrErr); err != nil {
@@ -126,7 +97,7 @@ func (r Running) updateRoutes(remove, add []rtnl.Route, withMetric bool) error {
 	var kept []rtnl.Route
 	for _, have := range all {
 		switch {
-		case have.Index != r.Link.Index || have.Table == unix.RT_TABLE_LOCAL:
+		case have.Index != r.Link.Index || have.Table == unix.RT_TABLE_LOCAL || have.Protocol == serviceProtocol:
 		case have.Metric != sourceMetric && slices.ContainsFunc(remove, func(old rtnl.Route) bool {
 			return have.Dst == old.Dst && have.Via == old.Via && have.MTU == old.MTU && have.Metric == cmp.Or(old.Metric, have.Metric)
 		}):
@@ -136,7 +107,7 @@ func (r Running) updateRoutes(remove, add []rtnl.Route, withMetric bool) error {
 		}
 	}
 	for _, route := range add {
-		if route.Metric == 0 && withMetric {
+		if route.Metric == 0 {
 			route.Metric = r.defaultMetric(all, route.Dst.Addr().Is4())
 		}
 		tables := []int{route.Table}

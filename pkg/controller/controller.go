@@ -6,7 +6,7 @@
 //   - A sync follows a change in the datastore, or a deadline that the last sync has set. An idle controller reads nothing.
 //   - An action that fails is tried again later, and delays no action on another object.
 //   - The controller may be away. Containers start and end without it; only new networks wait for their VNI and their
-//     NetworkAttachmentDefinitions.
+//     NetworkAttachmentDefinitions, and new addresses of Services for their routes.
 package controller
 
 import (
@@ -44,6 +44,8 @@ type Kubernetes interface {
 	SetNetworks(networks []datastore.Network, invalid []string)
 	// Definitions returns the result for this version of a network. known is false until there is one.
 	Definitions(datastore.Network) (result Definitions, known bool)
+	// ServiceAddresses returns what the ServiceAddressSet has to have. known is false until all Services were read.
+	ServiceAddresses() (addresses datastore.ServiceAddresses, known bool)
 	// Presence answers from a cache, which may be out of date.
 	Presence(datastore.NodeID) Presence
 	// IsOff reports whether a node is known to be switched off, so that no container uses its addresses.
@@ -155,6 +157,7 @@ func (c *Controller) lead(ctx context.Context) {
 	changed, kubernetesChanged := t.cache.SubscribeAll(), make(chan struct{}, 1)
 	t.cache.SelectBlocks("controller", datastore.Selector{})
 	t.cache.SelectNodeStates("controller", datastore.Selector{})
+	t.cache.SelectServiceAddresses()
 	running.Go(func() { _ = t.cache.Run(ctx) })
 	if c.conf.Kubernetes != nil {
 		t.kubernetes = c.conf.Kubernetes(func() {

@@ -194,6 +194,8 @@ func (k *fakeKubernetes) set(change func()) {
 func (*fakeKubernetes) Run(context.Context)                       {}
 func (*fakeKubernetes) SetNetworks([]datastore.Network, []string) {}
 
+func (*fakeKubernetes) ServiceAddresses() (a datastore.ServiceAddresses, known bool) { return a, false }
+
 func (k *fakeKubernetes) Definitions(n datastore.Network) (Definitions, bool) {
 	k.mu.Lock()
 	defer k.mu.Unlock()

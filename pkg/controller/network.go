@@ -8,6 +8,9 @@ import (
 	"slices"
 	"time"
 
+	"k8s.io/apimachinery/pkg/api/meta"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+
 	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
 )
@@ -61,7 +64,7 @@ func (t *term) syncNetworks(ctx context.Context, c *cluster, pools map[string]da
 			t.written.get(n.UID) // keeps the time
 			continue
 		}
-		status.Conditions = withReady(n.Status.Conditions, n.Meta, problem)
+		status.Conditions = c.withClientAddress(withReady(n.Status.Conditions, n.Meta, problem), n)
 		t.writeNetworkStatus(ctx, n, status)
 	}
 }
@@ -101,6 +104,33 @@ func (t *term) checkUse(n datastore.Network, s v1alpha1.NetworkStatus, hasNodes 
 		p.Message += definitions.Err.Error()
 	}
 	return p, true
+}
+
+// withClientAddress returns conditions with what the nodes say about ConditionClientAddressPreserved. It is left out if pods reach
+// Services through no node. It may modify conditions.
+func (c *cluster) withClientAddress(conditions []metav1.Condition, n datastore.Network) []metav1.Condition {
+	nodes, reasons := 0, make(map[string]string) // by hostname
+	for _, node := range c.states {
+		for _, report := range node.Status.Networks {
+			if string(report.Name) != n.Name || report.ObservedGeneration != n.Generation || !report.Services {
+				continue
+			}
+			if nodes++; report.Masqueraded != "" {
+				reasons[c.hostname(datastore.NodeID(node.Name))] = report.Masqueraded
+			}
+		}
+	}
+	condition := metav1.Condition{Type: v1alpha1.ConditionClientAddressPreserved, Status: metav1.ConditionTrue, Reason: v1alpha1.ReasonPreserved}
+	if nodes == 0 {
+		meta.RemoveStatusCondition(&conditions, condition.Type)
+		return conditions
+	}
+	if names := slices.Sorted(maps.Keys(reasons)); len(names) > 0 {
+		condition.Status, condition.Reason = metav1.ConditionFalse, v1alpha1.ReasonMasqueraded
+		condition.Message = fmt.Sprintf("in connections through Services, pods have the address of their node on %d of %d nodes: %s; %s: %s",
+			len(names), nodes, enumerate(names, len(names)), names[0], shorten(reasons[names[0]], maxNodeMessage))
+	}
+	return with(conditions, n.Meta, condition)
 }
 
 // sumReports returns for each network, by name, a status with what the nodes say about its present version.

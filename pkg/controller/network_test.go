@@ -205,3 +205,37 @@ func TestNewReason(t *testing.T) {
 		f.wantReady(datastore.NetworkKind, "lan", "False NoNodeReady: the network works on 0 of 1 nodes, not on n1; n1: no default route")
 	})
 }
+
+// TestClientAddress: a network names the nodes that masquerade connections through Services, and stays ready.
+func TestClientAddress(t *testing.T) {
+	run(t, func(f *fixture) {
+		f.put(datastore.NetworkKind, "lan", macvlan)
+		f.start()
+		const prefix = "False Masqueraded: in connections through Services, pods have the address of their node on "
+		for _, step := range []struct {
+			node     datastore.NodeID
+			services bool
+			why      string
+			want     string
+		}{
+			{"n1", false, "", ""},
+			{"n1", true, "", "True Preserved: "},
+			{"n2", true, "IPVS", prefix + "1 of 2 nodes: n2; n2: IPVS"},
+			{"n1", true, "a route", prefix + "2 of 2 nodes: n1, n2; n1: a route"},
+			{"n1", false, "", prefix + "1 of 1 nodes: n2; n2: IPVS"},
+			{"n2", false, "", ""},
+		} {
+			f.must(f.client.SetEpoch(f.Context(), step.node, 1))
+			s, err := f.client.NodeState(f.Context(), step.node)
+			f.must(err)
+			s.Status.Networks = []v1alpha1.NodeNetwork{{Name: "lan", ObservedGeneration: 1, Ready: true, Services: step.services, Masqueraded: step.why}}
+			_, err = f.client.UpdateNodeStatus(f.Context(), s)
+			f.must(err)
+			f.during(smallInterval + settle)
+			if got := f.condition(datastore.NetworkKind, "lan", v1alpha1.ConditionClientAddressPreserved); got != step.want {
+				f.Errorf("%+v: got %q", step, got)
+			}
+			f.wantReady(datastore.NetworkKind, "lan", "True Ready: ")
+		}
+	})
+}

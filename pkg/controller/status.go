@@ -92,7 +92,7 @@ func with(conditions []metav1.Condition, of datastore.Meta, c metav1.Condition) 
 
 // warnOfConditions warns of each condition that has begun to report a problem, or does so for a new specification.
 func (t *term) warnOfConditions(kind datastore.Kind, about datastore.Meta, old, now []metav1.Condition) {
-	expected := []string{v1alpha1.ReasonReady, v1alpha1.ReasonDeleting, v1alpha1.ReasonVNIPending}
+	expected := []string{v1alpha1.ReasonReady, v1alpha1.ReasonDeleting, v1alpha1.ReasonVNIPending, v1alpha1.ReasonPreserved}
 	for _, c := range now {
 		before := meta.FindStatusCondition(old, c.Type)
 		isNew := before == nil || before.Reason != c.Reason || before.ObservedGeneration != c.ObservedGeneration

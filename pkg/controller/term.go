@@ -26,6 +26,9 @@ type term struct {
 	removals map[datastore.NodeID]*removal
 	// registered are the nodes that had an endpoint at the last sync.
 	registered map[datastore.NodeID]bool
+	// servicesWritten is when the ServiceAddressSet was written last. warnedOfOmitted: an event says that it is full.
+	servicesWritten time.Time
+	warnedOfOmitted bool
 }
 
 // cluster is what the cache had at the start of a sync.
@@ -56,6 +59,7 @@ func (t *term) sync(ctx context.Context) {
 		return
 	}
 	c := t.read(status.Invalid)
+	t.syncServices(ctx, c)
 	t.syncNetworks(ctx, c, t.syncPools(ctx, c))
 	t.removeNodes(ctx, c)
 	t.deleteReservations(ctx, c)

@@ -25,7 +25,7 @@ func Secondary(n datastore.Network) []byte { return list(n.Name, plugins(n)) }
 // Primary returns the configuration of a network as the primary network of pods. For hostPort it ends with the plugin
 // portmap of containernetworking/plugins.
 func Primary(n datastore.Network) []byte {
-	return list(n.Name, append(plugins(n), keys{"type": "underlay-portmap", "capabilities": keys{"portMappings": true}}))
+	return list(n.Name, append(plugins(n.AsPrimary()), keys{"type": "underlay-portmap", "capabilities": keys{"portMappings": true}}))
 }
 
 // Revision returns a hash of the settings of a network that cannot change in a running container. A container is outdated if
@@ -91,7 +91,7 @@ func linkKeys(n datastore.Network) keys {
 	s, on, guard := n.Spec, n.OnParent(), ptr.Deref(n.Spec.Guard, v1alpha1.Guard{})
 	link := keys{
 		"type": "underlay-macvlan", "networkRevision": Revision(n), "capabilities": keys{"ips": true, "mac": true, "bandwidth": true},
-		"master": on.Parent, "vlan": on.VLAN, "hostAccess": on.HostAccess, "services": on.Services, "acceptRA": on.AcceptRA,
+		"master": on.Parent, "vlan": on.VLAN, "hostAccess": on.HostAccess, "services": n.HasServices(), "acceptRA": on.AcceptRA,
 		"mtu": s.MTU, "macPrefix": s.MACPrefix, "dns": s.DNS, "conflictDetection": strings.ToLower(string(s.ConflictDetection)),
 		"guard": s.Guard != nil, "allowedAddresses": guard.AllowedAddresses, "allowedMACs": guard.AllowedMACs, "allowedEtherTypes": guard.AllowedEtherTypes,
 	}

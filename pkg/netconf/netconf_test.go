@@ -27,8 +27,8 @@ func TestConfiguration(t *testing.T) {
 	for _, tt := range []struct{ name, spec, plugins string }{
 		{"macvlan without addresses", "type: Macvlan, macvlan: {parent: eth1, mode: VEPA}",
 			"{type: underlay-macvlan, " + link + "master: eth1, mode: vepa}"},
-		{"macvlan with its node", "type: Macvlan, ipam: {pool: p}, macvlan: {parent: eth1, vlan: 7, hostAccess: true, services: [10.96.0.0/16], acceptRA: true}",
-			"{type: underlay-macvlan, " + link + "master: eth1, vlan: 7, hostAccess: true, services: [10.96.0.0/16], acceptRA: true, " + ipam + "}"},
+		{"macvlan with its node", "type: Macvlan, ipam: {pool: p}, macvlan: {parent: eth1, vlan: 7, hostAccess: true, services: {extraRanges: [10.96.0.0/16]}, acceptRA: true}",
+			"{type: underlay-macvlan, " + link + "master: eth1, vlan: 7, hostAccess: true, services: true, acceptRA: true, " + ipam + "}"},
 		{"macvlan source", "type: Macvlan, macvlan: {mode: Source, sourceMACs: ['02:00:00:00:00:01'], bcQueueLen: 9}",
 			"{type: underlay-macvlan, " + link + "mode: source, sourceMACs: ['02:00:00:00:00:01'], bcqueuelen: 9}"},
 		{"macvlan passthru", "type: Macvlan, macvlan: {mode: Passthru, noPromisc: true}",
@@ -63,6 +63,9 @@ func TestConfiguration(t *testing.T) {
 			n := datastoretest.Network("lan", tt.spec)
 			plugins := strings.Replace(tt.plugins, "capabilities:", "networkRevision: '"+Revision(n)+"', capabilities:", 1)
 			check(Secondary(n), plugins)
+			if (n.Spec.Macvlan != nil || n.Spec.IPVlan != nil) && !n.HasServices() { // the primary network has them without asking
+				plugins = strings.Replace(tt.plugins, "capabilities:", "services: true, networkRevision: '"+Revision(n.AsPrimary())+"', capabilities:", 1)
+			}
 			check(Primary(n), plugins+", {type: underlay-portmap, capabilities: {portMappings: true}}")
 		})
 	}
@@ -81,11 +84,11 @@ func TestRevision(t *testing.T) {
 		{lan + "}", lan + "0}", true},
 		{lan + "}", lan + ", vlan: 7}", true},
 		{lan + "}", lan + "}, mtu: 1400", true},
-		{lan + "}", lan + ", services: [10.96.0.0/16]}", true},
+		{lan + "}", lan + ", services: {}}", true},
 		{pods, "type: VXLAN, ipam: {pool: q}", true},
 		{pods, pods + ", vxlan: {ipMasq: false}", true},
 		{"type: Segment, segment: {vni: 7}", "type: Segment, segment: {vni: 8}", true},
-		{lan + ", services: [10.96.0.0/16]}", lan + ", services: [10.96.0.0/12]}", false},
+		{lan + ", services: {}}", lan + ", services: {extraRanges: [10.96.0.0/12]}}", false},
 		{lan + "}", lan + "}, nodeSelector: {}, namespaceSelector: {}, conflictDetection: Thorough", false},
 		{pods, pods + ", vxlan: {directRouting: true, ipMasq: true}", false},
 	} {
@@ -98,7 +101,8 @@ func TestRevision(t *testing.T) {
 // TestEveryField: each field of the specification changes the configuration, unless only the agent needs it.
 func TestEveryField(t *testing.T) {
 	t.Parallel()
-	ofAgent := []string{"Tenant", "NamespaceSelector", "NodeSelector", "HostGW.ViaRouters", "VXLAN.Tunnel", "VXLAN.DirectRouting"}
+	ofAgent := []string{"Tenant", "NamespaceSelector", "NodeSelector", "HostGW.ViaRouters", "VXLAN.Tunnel", "VXLAN.DirectRouting",
+		"Macvlan.OnParent.Services.ExtraRanges", "IPVlan.OnParent.Services.ExtraRanges"}
 	members := []string{"Macvlan", "IPVlan", "HostGW", "VXLAN", "Segment"}
 	for _, member := range members {
 		n := datastoretest.Network("lan", "type: "+member)

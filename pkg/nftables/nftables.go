@@ -37,6 +37,9 @@ type Ruleset struct {
 	// their source, so that the answer comes back to it: only this host knows which Service they were for. Packets of these connections are
 	// accepted and marked like those of Forward.
 	Services, ServiceClients []netip.Prefix
+	// ServiceAddresses are the part of Services that real machines may have, too. Packets to them that this host does not
+	// translate keep their source. The machine answers directly, so conntrack sees one direction only.
+	ServiceAddresses []netip.Prefix
 	// HostShims lead to containers that reach this host at one address only. Packets that leave by a shim after DNAT get that
 	// address as their source. HostShims have an effect only with Services.
 	HostShims []HostShim

@@ -23,10 +23,11 @@ var all = Ruleset{
 	Masquerade: prefixes("10.5.1.0/26 2001:db8:5:1::/64"),
 	Nodes:      addrs("192.0.2.1 192.0.2.2 2001:db8::1 192.0.2.2"),
 	Services:   prefixes("10.96.0.0/16 fd00:96::/112"), ServiceClients: prefixes("192.0.2.0/24"),
-	HostShims: []HostShim{{"ulh1", addrs("192.0.2.1")[0]}, {"ulh1", addrs("2001:db8::1")[0]}, {"ulh2", addrs("198.51.100.1")[0]}},
-	VNIs:      []int{7, 5001},
-	Ports:     []uint16{8472, 4789},
-	VTEPs:     addrs("192.0.2.1 192.0.2.2"),
+	ServiceAddresses: prefixes("10.96.0.0/17"),
+	HostShims:        []HostShim{{"ulh1", addrs("192.0.2.1")[0]}, {"ulh1", addrs("2001:db8::1")[0]}, {"ulh2", addrs("198.51.100.1")[0]}},
+	VNIs:             []int{7, 5001},
+	Ports:            []uint16{8472, 4789},
+	VTEPs:            addrs("192.0.2.1 192.0.2.2"),
 }
 
 const allShown = `table inet underlay {
@@ -74,6 +75,17 @@ const allShown = `table inet underlay {
 	}
 
 	set clients6 {
+		type ipv6_addr
+		flags interval
+	}
+
+	set published4 {
+		type ipv4_addr
+		flags interval
+		elements = { 10.96.0.0/17 }
+	}
+
+	set published6 {
 		type ipv6_addr
 		flags interval
 	}
@@ -138,12 +150,20 @@ const allShown = `table inet underlay {
 
 	chain services {
 		type nat hook postrouting priority srcnat - 10; policy accept;
+		ct status ! dnat ip saddr @clients4 ip daddr @published4 accept comment "to a machine #"
+		ct status ! dnat ip6 saddr @clients6 ip6 daddr @published6 accept comment "to a machine, IPv6 #"
 		ct status dnat snat ip to oifname map @shims4 comment "translated, to a container #"
 		ct status dnat snat ip6 to oifname map @shims6 comment "translated, to a container, IPv6 #"
 		ct original ip daddr @services4 snat ip to oifname map @shims4 comment "to a Service, to a container #"
 		ct original ip6 daddr @services6 snat ip6 to oifname map @shims6 comment "to a Service, to a container, IPv6 #"
 		ip saddr @clients4 ct original ip daddr @services4 masquerade comment "to a Service #"
 		ip6 saddr @clients6 ct original ip6 daddr @services6 masquerade comment "to a Service, IPv6 #"
+	}
+
+	chain untranslated {
+		type filter hook forward priority -20; policy accept;
+		ct state invalid ip saddr @clients4 ip daddr @published4 meta mark set meta mark | 0x00001000 notrack comment "to a machine #"
+		ct state invalid ip6 saddr @clients6 ip6 daddr @published6 meta mark set meta mark | 0x00001000 notrack comment "to a machine, IPv6 #"
 	}
 
 	chain input {

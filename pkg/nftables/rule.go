@@ -127,10 +127,20 @@ func hasBit(load expr.Any, bit uint32) statement {
 	return statement{load, bitwise(hostOrder(bit), hostOrder(0)), &expr.Cmp{Op: expr.CmpOpNeq, Register: 1, Data: hostOrder(0)}}
 }
 
+const dstNAT = 1 << 5 // IPS_DST_NAT of linux/netfilter/nf_conntrack_common.h
+
 // isDNAT is "ct status dnat".
-func isDNAT() statement {
-	const dstNAT = 1 << 5 // IPS_DST_NAT of linux/netfilter/nf_conntrack_common.h
-	return hasBit(&expr.Ct{Register: 1, Key: expr.CtKeySTATUS}, dstNAT)
+func isDNAT() statement { return hasBit(&expr.Ct{Register: 1, Key: expr.CtKeySTATUS}, dstNAT) }
+
+// isNotDNAT is "ct status ! dnat".
+func isNotDNAT() statement {
+	return statement{&expr.Ct{Register: 1, Key: expr.CtKeySTATUS}, bitwise(hostOrder(dstNAT), hostOrder(0)),
+		&expr.Cmp{Op: expr.CmpOpEq, Register: 1, Data: hostOrder(0)}}
+}
+
+// isInvalid is "ct state invalid".
+func isInvalid() statement {
+	return hasBit(&expr.Ct{Register: 1, Key: expr.CtKeySTATE}, expr.CtStateBitINVALID)
 }
 
 // setMark is "meta mark set meta mark | 0x1000".

@@ -45,7 +45,9 @@ func chains() []chain {
 		sets: []string{"forward4", "forward6", "masquerade4", "masquerade6", "nodes4", "nodes6"}}
 	// Before the masquerading of others, whose choice of an address may be wrong.
 	services := chain{name: "services", kind: nftables.ChainTypeNAT, hook: unix.NF_INET_POST_ROUTING, priority: srcnat - early,
-		sets: []string{"services4", "services6", "clients4", "clients6", "shims4", "shims6"}}
+		sets: []string{"services4", "services6", "clients4", "clients6", "published4", "published6", "shims4", "shims6"}}
+	untranslated := chain{name: "untranslated", kind: nftables.ChainTypeFilter, hook: unix.NF_INET_FORWARD, priority: filter - 2*early,
+		sets: []string{"clients4", "clients6", "published4", "published6"}}
 	input := chain{name: "input", kind: nftables.ChainTypeFilter, hook: unix.NF_INET_LOCAL_IN, priority: filter - early,
 		sets: []string{"vteps4", "vteps6", "ports", vnis}}
 
@@ -73,6 +75,13 @@ func chains() []chain {
 			f.prefix(f.daddr, expr.CmpOpNeq, f.multicast), statement{&expr.Masq{FullyRandom: true}})
 	})
 
+	// Conntrack finds a connection invalid of which it sees one direction, and kube-proxy and firewalls drop such packets.
+	both(&untranslated, func(f ipFamily) rule {
+		return f.rule("to a machine", isInvalid(), f.in(f.saddr, "clients"), f.in(f.daddr, "published"), setMark(), statement{&expr.Notrack{}})
+	})
+	both(&services, func(f ipFamily) rule {
+		return f.rule("to a machine", isNotDNAT(), f.in(f.saddr, "clients"), f.in(f.daddr, "published"), accept())
+	})
 	both(&services, func(f ipFamily) rule {
 		return newRule("translated, to a container"+f.note, isDNAT(), f.snatByInterface("shims"))
 	})
@@ -90,7 +99,7 @@ func chains() []chain {
 	add(&input, newRule("VXLAN of an unknown host", metaIs(expr.MetaKeyL4PROTO, expr.CmpOpEq, unix.IPPROTO_UDP),
 		transportIn(portOffset, 2, portSet().Set), transportIn(vniOffset, 3, vniSet().Set), drop()))
 
-	return []chain{forward, forwardServices, postrouting, services, input}
+	return []chain{forward, forwardServices, postrouting, services, untranslated, input}
 }
 
 // set is a set or a map of the table. Its key is its name, unless it is anonymous.
@@ -106,7 +115,7 @@ func sets() (all []set) {
 		s.Table, s.Name = inetTable(name), key
 		all = append(all, set{key, &s})
 	}
-	for _, name := range []string{"forward", "masquerade", "services", "clients", "nodes", "vteps"} {
+	for _, name := range []string{"forward", "masquerade", "services", "clients", "published", "nodes", "vteps"} {
 		for _, f := range []ipFamily{ipv4(), ipv6()} {
 			add(name+f.suffix, nftables.Set{KeyType: f.addrType, Interval: name != "nodes" && name != "vteps"})
 		}
@@ -214,6 +223,7 @@ func (r Ruleset) table() table {
 		"forward-services": len(r.Services) > 0 && !r.SkipForwardMark,
 		"postrouting":      len(r.Masquerade) > 0,
 		"services":         len(r.Services) > 0,
+		"untranslated":     len(r.ServiceAddresses) > 0,
 		"input":            len(r.VNIs) > 0,
 	}
 	var frame, usedSets []string
@@ -241,7 +251,7 @@ func (r Ruleset) elements() map[string][]nftables.SetElement {
 	all := make(map[string][]nftables.SetElement)
 	add := func(set string, e nftables.SetElement) { all[set] = append(all[set], e) }
 	for set, prefixes := range map[string][]netip.Prefix{
-		"forward": r.Forward, "masquerade": r.Masquerade, "services": r.Services, "clients": r.ServiceClients,
+		"forward": r.Forward, "masquerade": r.Masquerade, "services": r.Services, "clients": r.ServiceClients, "published": r.ServiceAddresses,
 	} {
 		for _, p := range outermost(prefixes) {
 			set := set + familyOf(p.Addr()).suffix

@@ -1,6 +1,7 @@
 package rtnl
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"net"
@@ -164,6 +165,40 @@ func RouteRequest(kind, flags int, r Route) *nl.NetlinkRequest {
 		req.AddData(nl.NewRtAttr(unix.RTA_METRICS, u32(unix.RTAX_MTU, r.MTU).Serialize()))
 	}
 	return req
+}
+
+// ChangeRoutes adds and deletes many routes in batches, and returns the first error. A route with the destination and the metric
+// of one that stays is left out.
+//
+// New routes come first, so that the addresses of a prefix that is split or merged have a route all the time. The kernel refuses one
+// while an old route has its destination or, with IPv6, leads to its next hop. So what has failed is sent again.
+func (h *Handle) ChangeRoutes(ctx context.Context, add, remove []Route) error {
+	var reqs, again []*nl.NetlinkRequest
+	for _, r := range add {
+		reqs = append(reqs, RouteRequest(unix.RTM_NEWROUTE, unix.NLM_F_CREATE|unix.NLM_F_EXCL, r))
+	}
+	for _, r := range remove {
+		reqs = append(reqs, RouteRequest(unix.RTM_DELROUTE, 0, r))
+	}
+	errs, err := h.Batch(ctx, reqs)
+	if err != nil {
+		return fmt.Errorf("change routes: %w", err)
+	}
+	var failed []Route
+	for i, r := range slices.Concat(add, remove) {
+		if errs[i] != nil {
+			again, failed = append(again, reqs[i]), append(failed, r)
+		}
+	}
+	if errs, err = h.Batch(ctx, again); err != nil {
+		return fmt.Errorf("change routes: %w", err)
+	}
+	for i, err := range errs {
+		if err != nil && !errors.Is(err, unix.EEXIST) {
+			return fmt.Errorf("change route %s: %w", failed[i], err)
+		}
+	}
+	return nil
 }
 
 // Routes lists the unicast routes of the main table by a link.

@@ -100,7 +100,8 @@ func NewAPIServer(t testing.TB, c APIServerConfig) *APIServer {
 			t.Fatal(err)
 		}
 		api := "/apis/underlay-cni.github.io/v1alpha1/"
-		s.define(string(text), api+"ippools", api+"networks", api+"ipblocks", api+"bgpconfigurations", api+"nodeendpoints", api+"nodestates")
+		s.define(string(text), api+"ippools", api+"networks", api+"ipblocks", api+"bgpconfigurations", api+"nodeendpoints", api+"nodestates",
+			api+"serviceaddresssets")
 	}
 	return s
 }

@@ -123,7 +123,7 @@ func (c *config) checkOtherKeys() error {
 		set bool
 	}{
 		{"ipam", err != nil || ipamType != ""}, {"linkInContainer", c.LinkInContainer}, {"mac", c.MAC != ""}, {"macPrefix", c.MACPrefix != ""},
-		{"hostAccess", c.HostAccess}, {"services", len(c.Services) > 0}, {"conflictDetection", c.ConflictDetection != ""},
+		{"hostAccess", c.HostAccess}, {"services", c.Services}, {"conflictDetection", c.ConflictDetection != ""},
 		{"directRouting", len(c.DirectRouting) > 0}, {"network", segment && c.Network != ""},
 		{"tenant", !segment && c.Tenant != ""}, {"master", !segment && c.Master != ""}, {"vlan", !segment && c.VLAN != 0},
 	} {

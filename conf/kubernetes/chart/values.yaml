@@ -12,8 +12,8 @@ cniConfDir: /etc/cni/net.d
 # the cluster has Multus, set this to false.
 multusCRDs: true
 
-# The primary network of pods, instead of that of another project: a Network of type HostGW or
-# VXLAN, or of type Macvlan or IPVlan with services.
+# The primary network of pods, instead of that of another project: a Network of type HostGW,
+# VXLAN, Macvlan or IPVlan.
 primaryNetwork: ""
 
 # The address of the API server, for a cluster in which the Service kubernetes does not work before underlay does, or

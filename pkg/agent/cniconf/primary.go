@@ -26,8 +26,8 @@ func (t *Task) writeConf(c state.Cluster) error {
 	if i < 0 {
 		return fmt.Errorf("primaryNetwork: there is no network %q yet; see: kubectl get unet", t.PrimaryNetwork)
 	}
-	if n := networks[i]; !n.IsRouted() && len(n.Services()) == 0 {
-		return fmt.Errorf("primaryNetwork: network %q of type %s cannot be the primary network of pods: it needs services, and type Macvlan or IPVlan", n.Name, n.Spec.Type)
+	if err := networks[i].CheckPrimary(); err != nil {
+		return fmt.Errorf("primaryNetwork: network %q cannot be the primary network of pods: %w", t.PrimaryNetwork, err)
 	}
 	first, err := parseConflist(netconf.Primary(networks[i]))
 	if err != nil {

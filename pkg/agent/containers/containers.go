@@ -4,9 +4,11 @@
 //
 // The ledger has the values that each container got last; see ipam.Derived. The task enters a container only if one of
 // them has changed, and applies only the difference. So what the owner of a container has added, changed or deleted stays.
+// The routes to Services are too many for that: they have a protocol number, and are compared with the list of the network.
 package containers
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -38,7 +40,7 @@ type Task struct {
 // Schedule implements state.Task.
 func (t Task) Schedule() state.Schedule {
 	return state.Schedule{Name: "containers", Failure: "running containers are not up to date", MinInterval: 200 * time.Millisecond,
-		On: state.Attachments | state.Interfaces | state.Pools | state.Networks}
+		On: state.Attachments | state.Interfaces | state.Pools | state.Networks | state.NetworkStates | state.Pods}
 }
 
 // Sync implements state.Task.
@@ -52,11 +54,11 @@ func (t Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status, 
 	var errs []error
 	withoutHost, oldGateway := make(map[string]int), make(map[string]int) // by network
 	for _, a := range now.Ledger.Attachments {
-		if time.Since(a.Since).Abs() < minAge {
-			out.Again = minAge
+		if left := minAge - time.Since(a.Since).Abs(); left > 0 {
+			out.Again = min(left, cmp.Or(out.Again, left))
 			continue
 		}
-		if len(s.services[a.Attachment.Network]) > 0 && !a.Derived.ReachesHost && a.Derived.Parent != "" && a.PoolUID != "" {
+		if s.withServices[a.Attachment.Network] && !a.Derived.ReachesHost && a.Derived.Parent != "" && a.PoolUID != "" {
 			withoutHost[a.Attachment.Network]++
 		}
 		if s.hasOldGateway(a) {
@@ -112,7 +114,8 @@ func (t Task) update(ctx context.Context, s *sources, id ipam.AttachmentID) erro
 			want.MTU, want.OwnMTU = old.MTU, old.OwnMTU
 		}
 	}
-	if !slices.Equal(want.HostAddresses, old.HostAddresses) {
+	hostChanged := !slices.Equal(want.HostAddresses, old.HostAddresses)
+	if hostChanged && a.Shared.Guard {
 		if errs[1] = updateHostRoutes(c, old.HostAddresses, s.hostAddrs(a)); errs[1] != nil {
 			want.HostAddresses = old.HostAddresses
 		}
@@ -122,9 +125,9 @@ func (t Task) update(ctx context.Context, s *sources, id ipam.AttachmentID) erro
 			want.Routes = old.Routes
 		}
 	}
-	if !slices.Equal(want.Services, old.Services) {
-		if errs[3] = updateServices(c, a, want.Services, s.hostAddrs(a)); errs[3] != nil {
-			want.Services = old.Services
+	if want.Services != old.Services || want.Services != "" && (hostChanged || want.OtherInterfaces != old.OtherInterfaces) {
+		if errs[3] = t.updateServices(ctx, s, c, a); errs[3] != nil {
+			want.Services, want.OtherInterfaces, want.HostAddresses = old.Services, old.OtherInterfaces, old.HostAddresses
 		}
 	}
 	if err = errors.Join(errs[:]...); err == nil {
@@ -154,7 +157,13 @@ func has(addrs []rtnl.Addr, a netip.Addr) bool {
 }
 
 // updateServices changes the routes to Services. Redirects of the host would lead packets past kube-proxy.
-func updateServices(c attachment.Running, a ipam.AttachmentRecord, want []netip.Prefix, hostAddrs []rtnl.Addr) error {
+func (t Task) updateServices(ctx context.Context, s *sources, c attachment.Running, a ipam.AttachmentRecord) (err error) {
+	network := a.Attachment.Network
+	if s.services[network] == nil {
+		if s.services[network], err = t.Ledger.Services(ctx, network); err != nil {
+			return err
+		}
+	}
 	ns, err := ledger.OpenNetns(a.Netns)
 	if err != nil {
 		return err
@@ -163,5 +172,5 @@ func updateServices(c attachment.Running, a ipam.AttachmentRecord, want []netip.
 	if err := ns.Do(func() error { return link.IgnoreRedirects(c.Link.Name) }); err != nil {
 		return err
 	}
-	return c.UpdateServices(a.Derived.Services, want, hostAddrs)
+	return c.UpdateServices(ctx, s.services[network], s.hostAddrs(a))
 }

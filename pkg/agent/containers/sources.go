@@ -8,6 +8,7 @@ import (
 	"slices"
 
 	"github.com/underlay-cni/underlay/ipam"
+	"github.com/underlay-cni/underlay/ipam/ledger"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/attachment"
 	"github.com/underlay-cni/underlay/pkg/link"
@@ -20,22 +21,32 @@ type sources struct {
 	host state.Host
 	// mtus are those of the host's interfaces, by the name in ipam.Derived.MTUOf; 0 for one that is missing.
 	mtus map[string]int
-	// pools of the cluster by UID, and services of the networks by name.
-	pools    map[string]ipam.Pool
-	services map[string][]netip.Prefix
+	// pools of the cluster by UID.
+	pools  map[string]ipam.Pool
+	ledger ledger.Contents
+	// withServices has the names of the networks that ask for Services. services has the lists that were read, by network.
+	withServices map[string]bool
+	services     map[string][]netip.Prefix
+	// interfaces has the number of interfaces of each container.
+	interfaces map[string]int
 }
 
 func newSources(now *state.Snapshot, h *rtnl.Handle) *sources {
-	s := &sources{nl: h, host: now.Host, mtus: map[string]int{"": 0}, pools: make(map[string]ipam.Pool), services: make(map[string][]netip.Prefix)}
+	s := &sources{nl: h, host: now.Host, mtus: map[string]int{"": 0}, pools: make(map[string]ipam.Pool), ledger: now.Ledger.Contents,
+		withServices: make(map[string]bool), services: make(map[string][]netip.Prefix), interfaces: make(map[string]int)}
+	for _, a := range now.Ledger.Attachments {
+		s.interfaces[a.Attachment.ContainerID]++
+	}
+	for _, p := range now.Ledger.Pods { // also those of other plugins
+		s.interfaces[p.ContainerID] = max(s.interfaces[p.ContainerID], len(p.Interfaces))
+	}
 	for _, p := range now.Cluster.Pools {
 		if pool, err := p.IPAM(); err == nil {
 			s.pools[p.UID] = pool
 		}
 	}
 	for _, n := range now.Cluster.Networks {
-		if services, err := ipam.ParsePrefixes("", n.Services()); err == nil {
-			s.services[n.Name] = services
-		}
+		s.withServices[n.Name] = n.HasServices()
 	}
 	return s
 }
@@ -60,13 +71,18 @@ func (s *sources) wanted(a ipam.AttachmentRecord) ipam.Derived {
 	if !d.ReachesHost {
 		return d
 	}
-	addrs := s.hostAddrs(a)
-	if a.Shared.Guard {
-		d.HostAddresses = hostAddresses(d.HostAddresses, addrs)
+	addrs, network := s.hostAddrs(a), a.Attachment.Network
+	// A network that is not ready may lack its list only for that reason. A configuration with a local pool is not that of a
+	// Network, whatever its name is, unless it has asked for Services.
+	revision := s.ledger.Services[network]
+	if (revision != "" || s.ledger.Networks[network].Ready) && (a.PoolUID != "" || d.Services != "") && len(addrs) > 0 {
+		d.Services = revision
 	}
-	// A configuration with a local pool is not that of a Network, whatever its name is.
-	if services, known := s.services[a.Attachment.Network]; known && a.PoolUID != "" && len(addrs) > 0 && !slices.Equal(services, d.Services) {
-		d.Services = services
+	if d.Services != "" {
+		d.OtherInterfaces = s.interfaces[a.Attachment.ContainerID] - 1
+	}
+	if a.Shared.Guard || d.Services != "" {
+		d.HostAddresses = hostAddresses(d.HostAddresses, addrs)
 	}
 	return d
 }

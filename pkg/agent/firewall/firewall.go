@@ -50,6 +50,8 @@ type Task struct {
 	running sync.WaitGroup
 	// masquerade is state.Firewall.Masquerade of the last rules.
 	masquerade map[string]bool
+	// services is state.Firewall.Services of the last rules.
+	services map[string][]netip.Prefix
 	// forwards: the host forwards packets of containers, so chains of others matter. readAgain has them read.
 	forwards  atomic.Bool
 	readAgain event.Trigger
@@ -80,7 +82,7 @@ func (t *Task) Schedule() state.Schedule {
 }
 
 // inputs are the parts that rules depend on, beside the masqueraded networks.
-const inputs = state.Routed | state.Interfaces | state.RoutingResult | state.SegmentsResult
+const inputs = state.Routed | state.Interfaces | state.ServiceParts | state.RoutingResult | state.SegmentsResult
 
 // Start implements state.Starter.
 func (t *Task) Start(ctx context.Context, wake func()) error {
@@ -110,11 +112,13 @@ func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status,
 	t.mu.Unlock()
 	// Most containers change no rule, and the rules have the addresses of all nodes.
 	if masquerade := masqueraded(now); now.Changed.Has(inputs|state.Wake) || !maps.Equal(masquerade, t.masquerade) {
+		services := now.Services()
 		want := ruleset(now, masquerade)
-		want.SkipForwardMark, t.masquerade = none, masquerade
+		addServices(&want, topology.WithServices, services, now.Host.HostState)
+		want.SkipForwardMark, t.masquerade, t.services = none, masquerade, services.Routes
 		t.rules.apply(ctx, want)
 	}
-	out.Firewall = &state.Firewall{Masquerade: t.masquerade}
+	out.Firewall = &state.Firewall{Masquerade: t.masquerade, Services: t.services}
 	if err = t.rules.err(); err != nil {
 		out.Firewall.Reason = err.Error()
 	}
@@ -153,7 +157,6 @@ func ruleset(now *state.Snapshot, masquerade map[string]bool) (r nftables.Rulese
 	if len(r.Masquerade) > 0 {
 		r.Nodes = directPeers(now.Routing.Paths, masquerade)
 	}
-	addServices(&r, topology.WithServices, now.Host.HostState)
 	var a state.AllowedVTEPs
 	if now.Segments != nil {
 		a = now.Segments.Allowed

@@ -4,7 +4,6 @@ import (
 	"net/netip"
 	"slices"
 
-	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/link"
 	"github.com/underlay-cni/underlay/pkg/nftables"
@@ -13,11 +12,10 @@ import (
 
 // addServices adds the rules by which pods reach Services through this host. They do not depend on pods, so that they are there before the
 // first one.
-func addServices(r *nftables.Ruleset, networks []state.Network, h rtnl.HostState) {
+func addServices(r *nftables.Ruleset, networks []state.Network, services state.Services, h rtnl.HostState) {
 	vlans := []int{0}
 	for _, n := range networks {
-		services, _ := ipam.ParsePrefixes("", n.Services()) // the datastore has validated them
-		r.Services, r.ServiceClients = append(r.Services, services...), append(r.ServiceClients, n.Prefixes...)
+		r.ServiceClients = append(r.ServiceClients, n.Prefixes...)
 		if !slices.Contains(vlans, int(n.OnParent().VLAN)) {
 			vlans = append(vlans, int(n.OnParent().VLAN))
 		}
@@ -25,6 +23,7 @@ func addServices(r *nftables.Ruleset, networks []state.Network, h rtnl.HostState
 	if len(networks) == 0 {
 		return
 	}
+	r.Services, r.ServiceAddresses = services.All, services.Published
 	for _, l := range h.Links {
 		for _, vlan := range vlans {
 			name := l.Name

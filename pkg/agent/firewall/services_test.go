@@ -29,15 +29,15 @@ func TestAddServices(t *testing.T) {
 		device("eth0", "198.51.100.1/24"), device("eth1", "203.0.113.1/24", "192.0.2.1/24", "2001:db8::1/64"), device(link.VLANName("eth1", 7), "192.0.2.129/25"),
 	}}
 	network := func(vlan int) state.Network {
-		return state.Network{Network: datastoretest.Network("lan", fmt.Sprintf("type: Macvlan, macvlan: {vlan: %d, services: [10.96.0.0/16]}", vlan)),
+		return state.Network{Network: datastoretest.Network("lan", fmt.Sprintf("type: Macvlan, macvlan: {vlan: %d, services: {}}", vlan)),
 			Prefixes: []netip.Prefix{netip.MustParsePrefix("192.0.2.0/24")}}
 	}
 	var r nftables.Ruleset
-	addServices(&r, nil, host)
+	addServices(&r, nil, state.Services{}, host)
 	if len(r.HostShims) > 0 {
 		t.Errorf("without services: %v", r.HostShims)
 	}
-	addServices(&r, []state.Network{network(0), network(7)}, host)
+	addServices(&r, []state.Network{network(0), network(7)}, state.Services{}, host)
 	got := make(map[string]string)
 	for _, s := range r.HostShims {
 		got[s.Name] += fmt.Sprint(s.Address, " ")

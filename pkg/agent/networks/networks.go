@@ -1,12 +1,13 @@
 // Package networks is the agent's task that writes to the ledger which networks of the datastore are ready on this node.
 // An ADD waits for that. Since the ledger has it, ADDs go on while the agent restarts, and the next agent announces the
-// same blocks by BGP before it reaches the datastore.
+// same blocks by BGP before it reaches the datastore. The same holds for the addresses of Services, which it writes too.
 package networks
 
 import (
 	"cmp"
 	"context"
 	"maps"
+	"net/netip"
 
 	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/datastore"
@@ -29,11 +30,37 @@ func (t Task) Sync(ctx context.Context, now *state.Snapshot) (state.Status, erro
 	if !hasLabels || now.Routing == nil || now.Routing.Networks == nil || now.Firewall == nil || now.Firewall.Masquerade == nil {
 		return state.Status{Pending: true}, nil
 	}
+	if err := t.writeServices(ctx, now); err != nil { // first: an ADD reads them when its network is ready
+		return state.Status{}, err
+	}
 	want := statesOf(now)
 	if now.Ledger.Networks != nil && maps.Equal(want, now.Ledger.Networks) {
 		return state.Status{}, nil
 	}
 	return state.Status{}, t.Ledger.SetNetworks(ctx, want)
+}
+
+// writeServices writes the lists that the rules of the host have. Routes must follow the rules: conntrack keeps the translation
+// that the first packet of a connection got.
+func (t Task) writeServices(ctx context.Context, now *state.Snapshot) error {
+	lists := now.Firewall.Services
+	if lists == nil || maps.EqualFunc(lists, now.Ledger.Services, func(list []netip.Prefix, revision string) bool {
+		return ledger.ServicesRevision(list) == revision
+	}) {
+		return nil
+	}
+	return t.Ledger.SetServices(ctx, lists)
+}
+
+// servicesReason returns why the ledger has no Services of a network that needs them; "" if it has.
+func servicesReason(n datastore.Network, now *state.Snapshot) string {
+	switch _, known := now.Firewall.Services[n.Name]; {
+	case known || !now.AsUsed(n).HasServices():
+		return ""
+	case now.Firewall.Services == nil:
+		return "the controller has not published the addresses of Services; see: kubectl logs --namespace underlay deployment/underlay-controller"
+	}
+	return "the agent has not written the rules for Services yet"
 }
 
 // statesOf returns the states of all networks, by name.
@@ -58,7 +85,7 @@ func statesOf(now *state.Snapshot) map[string]ipam.NetworkState {
 	for _, n := range now.Cluster.Networks {
 		s := out[n.Name]
 		if !n.IsRouted() {
-			reason := problems[n.Name].Message
+			reason := cmp.Or(problems[n.Name].Message, servicesReason(n, now))
 			s = ipam.NetworkState{Tenant: n.Tenant(), VNI: n.VNI(), Port: n.Port(), Ready: reason == "", Reason: reason}
 		}
 		s.Excluded = !n.SelectsNode(labels)

@@ -1,9 +1,14 @@
 package networks
 
 import (
+	"net/netip"
+	"slices"
+	"strings"
 	"testing"
 
 	"github.com/underlay-cni/underlay/ipam"
+	"github.com/underlay-cni/underlay/ipam/datastore"
+	"github.com/underlay-cni/underlay/ipam/datastore/datastoretest"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/agent/state/statetest"
 )
@@ -50,6 +55,38 @@ func TestReady(t *testing.T) {
 		routes := &state.Routing{Networks: map[string]ipam.NetworkState{"pods": {Ready: true}}}
 		if got := statesOf(&state.Snapshot{Results: state.Results{Routing: routes, Firewall: &tt.firewall}})["pods"]; got != tt.want {
 			t.Errorf("%+v: %+v, want %+v", tt.firewall, got, tt.want)
+		}
+	}
+}
+
+// TestServices: a network with Services is not ready before the ledger has their addresses. An agent that does not know them
+// leaves those of the last one.
+func TestServices(t *testing.T) {
+	t.Parallel()
+	l := statetest.NewLedger(t.TempDir())
+	store := statetest.New(t, state.Config{Ledger: l, PrimaryNetwork: "pods"})
+	list := []netip.Prefix{netip.MustParsePrefix("10.96.0.0/16")}
+	for i, step := range []struct {
+		rules  map[string][]netip.Prefix
+		reason string
+		want   []netip.Prefix
+	}{
+		{nil, "the controller has not published", nil},
+		{map[string][]netip.Prefix{"pods": list}, "", list},
+		{nil, "the controller has not published", list},
+		{map[string][]netip.Prefix{}, "the agent has not written", nil},
+	} {
+		now := statetest.Read(t, store)
+		now.Cluster.Networks = []datastore.Network{datastoretest.Network("pods", "type: Macvlan, macvlan: {parent: eth1}")}
+		now.Routing = &state.Routing{Networks: map[string]ipam.NetworkState{}}
+		now.Firewall = &state.Firewall{Masquerade: map[string]bool{}, Services: step.rules}
+		if _, err := (Task{l}).Sync(t.Context(), now); err != nil {
+			t.Fatal(err)
+		}
+		s := statetest.Read(t, store).Ledger.Networks["pods"]
+		got, err := l.Services(t.Context(), "pods")
+		if err != nil || !slices.Equal(got, step.want) || s.Ready != (step.reason == "") || !strings.HasPrefix(s.Reason, step.reason) {
+			t.Errorf("step %d: %+v with %v, %v", i, s, got, err)
 		}
 	}
 }

@@ -42,20 +42,27 @@ func checkMTU(n datastore.Network, most int, on rtnl.Link) string {
 	return ""
 }
 
-// checkParent is checkLink for macvlan and ipvlan.
-func checkParent(n datastore.Network, now *state.Snapshot) string {
+// findParent returns the parent of a macvlan or ipvlan network, and the VLAN on it that containers of this node are in.
+func findParent(n datastore.Network, now *state.Snapshot) (parent rtnl.Link, vlan int, found bool) {
 	on, host := n.OnParent(), now.Host
-	vlan := int(on.VLAN)
-	parent, found := host.FindLink(string(on.Parent))
+	vlan = int(on.VLAN)
+	parent, found = host.FindLink(string(on.Parent))
 	if base, id, ok := link.SplitVLAN(string(on.Parent)); !found && ok { // it is created on demand
 		parent, found = host.FindLink(base)
 		vlan = id
 	}
-	if !found {
-		return missingParent(on.Parent)
-	}
 	if ofRange := now.Ranges.Pools[n.Pool()].VLAN; vlan == 0 && ofRange != parent.VLAN {
 		vlan = ofRange
+	}
+	return parent, vlan, found
+}
+
+// checkParent is checkLink for macvlan and ipvlan.
+func checkParent(n datastore.Network, now *state.Snapshot) string {
+	on, host := n.OnParent(), now.Host
+	parent, vlan, found := findParent(n, now)
+	if !found {
+		return missingParent(on.Parent)
 	}
 	// lower is the link that those of containers are on, or else the one on which that is created.
 	lower, onDemand := parent, vlan != 0
@@ -66,7 +73,7 @@ func checkParent(n datastore.Network, now *state.Snapshot) string {
 		lower, onDemand = sub, false
 	}
 	controller, isPort := host.LinkByIndex(lower.Master)
-	needsHost := on.HostAccess || len(on.Services) > 0
+	needsHost := on.HostAccess || n.HasServices()
 	switch {
 	case !lower.Ethernet:
 		return fmt.Sprintf("parent %q is not an Ethernet interface; use another one", lower.Name)

@@ -1,6 +1,7 @@
 // Package readiness is the agent's task that finds out for each Network whether a pod would start on this node, and why
 // not. It also counts the pods that have older settings. It changes nothing: other tasks publish its result in the
-// NodeState, and as resources of the Node. A parent or a range that the node lacks is also a notice.
+// NodeState, and as resources of the Node. A parent or a range that the node lacks is also a notice. So is a
+// network whose Services do not keep the address of the client.
 //
 // A parent without a carrier counts as usable, since an ADD succeeds on it, and so does a full pool.
 package readiness
@@ -10,6 +11,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/netip"
 	"slices"
 	"strings"
 	"time"
@@ -20,12 +22,15 @@ import (
 	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
 	"github.com/underlay-cni/underlay/pkg/guard"
 	"github.com/underlay-cni/underlay/pkg/netconf"
+	"github.com/underlay-cni/underlay/pkg/rtnl"
 )
 
 // Task judges the networks; see the package comment.
 type Task struct {
 	// ProbeGuard is guard.Probe. It is called when the first network has guard, and again only if it could not tell.
 	ProbeGuard func() error
+	// RouteGet is the function of this name.
+	RouteGet func(netip.Addr) (rtnl.Path, error)
 
 	probed  bool
 	noGuard string // why the kernel cannot run guard
@@ -34,7 +39,8 @@ type Task struct {
 // Schedule implements state.Task.
 func (t *Task) Schedule() state.Schedule {
 	return state.Schedule{Name: "readiness", Failure: "cannot tell whether all networks work on this node", MinInterval: 200 * time.Millisecond,
-		On: state.Attachments | state.NetworkStates | state.Interfaces | state.Pools | state.Networks | state.NodeResult | state.RangesResult}
+		On: state.Attachments | state.NetworkStates | state.Interfaces | state.Pools | state.Networks | state.NodeResult | state.RangesResult |
+			state.ServiceAddresses}
 }
 
 // Sync implements state.Task. It has no result until the ledger has the pools and the networks: an agent that restarts
@@ -50,6 +56,7 @@ func (t *Task) Sync(_ context.Context, now *state.Snapshot) (out state.Status, e
 	for _, n := range now.Cluster.Networks {
 		s := v1alpha1.NodeNetwork{Name: v1alpha1.Name(n.Name), ObservedGeneration: n.Generation, Excluded: !n.SelectsNode(labels),
 			OutdatedPods: countOutdated(n, now)}
+		n = now.AsUsed(n)
 		if s.Excluded {
 			s.Message = ipam.ExcludedReason(n.Name)
 		} else {
@@ -65,7 +72,13 @@ func (t *Task) Sync(_ context.Context, now *state.Snapshot) (out state.Status, e
 			s.Message = t.noGuard
 		}
 		s.Ready = s.Message == ""
+		if s.Services = s.Ready && n.HasServices(); s.Services {
+			s.Masqueraded = t.checkServices(&out, n, now)
+		}
 		out.Readiness.Networks = append(out.Readiness.Networks, s)
+	}
+	if slices.ContainsFunc(out.Readiness.Networks, func(s v1alpha1.NodeNetwork) bool { return s.Services }) {
+		checkOmitted(&out, now)
 	}
 	for _, p := range now.Cluster.Pools {
 		if reason := now.Ranges.Pools[p.Name].NoRange; reason != "" {
@@ -132,13 +145,14 @@ func checkAgent(n datastore.Network, now *state.Snapshot) string {
 // countOutdated counts the containers that an ADD would attach differently now: the network had other settings, the range
 // had another VLAN, or the node has lost the range.
 func countOutdated(n datastore.Network, now *state.Snapshot) int32 {
-	revision, containers := netconf.Revision(n), make(map[string]bool)
+	// The primary network can be a secondary one, too.
+	revisions, containers := []string{netconf.Revision(n), netconf.Revision(now.AsUsed(n))}, make(map[string]bool)
 	for _, a := range now.Ledger.Attachments {
 		if a.Attachment.Network != n.Name {
 			continue
 		}
 		p, hasPool := now.Ranges.Pools[a.Pool]
-		changed := a.NetworkRevision != "" && (a.NetworkRevision != revision || hasPool && a.PoolVLAN != p.VLAN)
+		changed := a.NetworkRevision != "" && (!slices.Contains(revisions, a.NetworkRevision) || hasPool && a.PoolVLAN != p.VLAN)
 		if changed || slices.ContainsFunc(a.Addresses, now.Ranges.Pools[cmp.Or(a.Pool, n.Pool())].IsOfOtherNodes) {
 			containers[a.Attachment.ContainerID] = true
 		}

@@ -28,6 +28,8 @@ type Cluster struct {
 	Nodes    []datastore.Node
 	// BGPConfigurations are sorted by name; nil until they have been listed.
 	BGPConfigurations []datastore.BGPConfiguration
+	// ServiceAddresses is the last ServiceAddressSet that was read, also if it was deleted since; nil until there is one.
+	ServiceAddresses *datastore.ServiceAddressSet
 	// OwnBlocks are the records of the blocks that this node holds; nil until they have been listed.
 	OwnBlocks []datastore.Block
 	// OwnState has the state of this node, if the datastore has one; nil until it has been read.
@@ -58,6 +60,7 @@ func (s *Store) followCluster(ctx context.Context) {
 	r.cache.SelectBlocks("own", datastore.Selector{Node: s.conf.Node})
 	r.cache.SelectNodeStates("own", datastore.Selector{Name: string(s.conf.Node)})
 	r.cache.SelectBGPConfigurations()
+	r.cache.SelectServiceAddresses()
 	var running sync.WaitGroup
 	defer running.Wait()
 	running.Go(func() { _ = r.cache.Run(ctx) })
@@ -93,6 +96,9 @@ func (r *clusterReader) read() Cluster {
 		replace(&c.Pools, r.cache.Pools(), Pools) | replace(&c.Networks, r.cache.Networks(), Networks) |
 		replace(&c.Nodes, r.cache.Nodes(), Nodes) | replace(&c.OwnState, state, OwnState) |
 		replace(&c.BGPConfigurations, r.cache.BGPConfigurations(), BGPConfigurations)
+	if set := r.cache.ServiceAddresses(); set != nil && set != c.ServiceAddresses {
+		c.ServiceAddresses, changed = set, changed|ServiceAddresses
+	}
 	if blocks := r.blocksOf("segments", segmentPools(last.Ledger.Contents)); !maps.EqualFunc(c.SegmentBlocks, blocks, same) {
 		c.SegmentBlocks, changed = blocks, changed|SegmentBlocks
 	}
@@ -118,7 +124,7 @@ func (r *clusterReader) readTopology(c *Cluster) Part {
 		return 0
 	}
 	r.inputs, r.routed = *c, blocks
-	changed := update(&c.Topology, newTopology(*c, r.conf.Node, blocks), Routed)
+	changed := update(&c.Topology, newTopology(*c, r.conf.Node, r.conf.PrimaryNetwork, blocks), Routed)
 	if !c.Topology.Incomplete {
 		changed |= update(&c.VXLANSources, c.Topology.vxlanSources(), Sources)
 	}

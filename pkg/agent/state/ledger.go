@@ -44,7 +44,8 @@ func (s *Store) ReadLedger(ctx context.Context) (*Snapshot, error) {
 		}
 		read |= ledgerParts &^ Drained
 		changed |= update(&l.ID, c.ID, ledgerParts) | update(&l.Attachments, c.Attachments, Attachments) |
-			update(&l.Pools, c.Pools, LedgerBlocks) | update(&l.Networks, c.Networks, NetworkStates) | update(&l.Pods, c.Pods, Pods)
+			update(&l.Pools, c.Pools, LedgerBlocks) | update(&l.Networks, c.Networks, NetworkStates) | update(&l.Pods, c.Pods, Pods) |
+			update(&l.Services, c.Services, NetworkStates)
 	}
 	s.publish(func(next *Snapshot) Part {
 		changed |= read &^ s.read

@@ -38,9 +38,10 @@ type Snapshot struct {
 	Pending  []string
 	Problems []api.Problem
 
-	// labels and kubernetes are those of Config.
-	labels     map[string]string
-	kubernetes bool
+	// These are those of Config.
+	primaryNetwork string
+	labels         map[string]string
+	kubernetes     bool
 }
 
 // Labels returns the labels of this node, which change with NodeResult. known is false until the Node was read.
@@ -58,7 +59,7 @@ type Part uint64
 const (
 	Attachments   Part = 1 << iota // Ledger.Attachments
 	LedgerBlocks                   // Ledger.ID and Ledger.Pools
-	NetworkStates                  // Ledger.Networks
+	NetworkStates                  // Ledger.Networks and Ledger.Services
 	Pods                           // Ledger.Pods
 	Drained                        // Ledger.Drained
 	// PluginStep has no field: a plugin has finished a step, and may have changed the maps of package guard.
@@ -71,6 +72,7 @@ const (
 	Networks          // Cluster.Networks
 	Nodes             // Cluster.Nodes
 	BGPConfigurations // Cluster.BGPConfigurations
+	ServiceAddresses  // Cluster.ServiceAddresses
 	OwnBlocks         // Cluster.OwnBlocks
 	OwnState          // Cluster.OwnState
 	SegmentBlocks     // Cluster.SegmentBlocks
@@ -101,7 +103,7 @@ const (
 
 	ledgerParts  = Attachments | LedgerBlocks | NetworkStates | Pods | Drained
 	hostParts    = Interfaces | HostEnds
-	clusterParts = Pools | Networks | Nodes | BGPConfigurations | OwnBlocks | OwnState | SegmentBlocks | Routed | Sources
+	clusterParts = Pools | Networks | Nodes | BGPConfigurations | ServiceAddresses | OwnBlocks | OwnState | SegmentBlocks | Routed | Sources
 )
 
 // Has reports whether p has any of some parts.
@@ -239,6 +241,8 @@ type Firewall struct {
 	// Masquerade has the routed networks for which rules were written, by name. The value is true if the network has
 	// masqueraded attachments on this node.
 	Masquerade map[string]bool
+	// Services is Services.Routes as the rules have them.
+	Services map[string][]netip.Prefix
 	// Reason why the nftables table is not as it has to be; "" if it is.
 	Reason         string
 	BlockingChains []api.BlockingChain

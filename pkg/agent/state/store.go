@@ -29,6 +29,8 @@ type Config struct {
 	// Labels of this node. With Kubernetes, they are those of Results.Node instead.
 	Labels     map[string]string
 	Kubernetes bool
+	// PrimaryNetwork is the name of the primary network of pods; "" if it is not in the datastore.
+	PrimaryNetwork string
 	// Netns is the network namespace of the host, and has to stay open; nil means that of the process.
 	Netns *netns.NS
 	// Reaches are the addresses for Host.Reach.
@@ -54,7 +56,7 @@ type Store struct {
 func New(c Config) *Store {
 	s := &Store{conf: c, ledgerChanged: event.NewTrigger(), segmentsChanged: event.NewTrigger(),
 		readingLedger: make(chan struct{}, 1), next: make(chan struct{})}
-	s.now = &Snapshot{Cluster: Cluster{Configured: c.Cache != nil}, labels: c.Labels, kubernetes: c.Kubernetes}
+	s.now = &Snapshot{Cluster: Cluster{Configured: c.Cache != nil}, labels: c.Labels, kubernetes: c.Kubernetes, primaryNetwork: c.PrimaryNetwork}
 	c.Ledger.OnChange(s.ledgerChanged.Notify)
 	return s
 }

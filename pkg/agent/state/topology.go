@@ -66,7 +66,7 @@ func hasName(pools []datastore.Pool, name string) bool {
 }
 
 // newTopology returns the topology as a node sees it. blocks are those of routedPools that have been listed.
-func newTopology(c Cluster, self datastore.NodeID, blocks map[string][]datastore.Block) *Topology {
+func newTopology(c Cluster, self datastore.NodeID, primary string, blocks map[string][]datastore.Block) *Topology {
 	s := &Topology{Self: self, Nodes: make(map[datastore.NodeID]datastore.Node), Invalid: c.Invalid}
 	for _, n := range c.Nodes {
 		s.Nodes[datastore.NodeID(n.Name)] = n
@@ -80,11 +80,11 @@ func newTopology(c Cluster, self datastore.NodeID, blocks map[string][]datastore
 	}
 	problems := datastore.CheckNetworks(c.Networks, pools)
 	for _, n := range c.Networks {
-		out := Network{Network: n, Reason: problems[n.Name].Message}
+		out := Network{Network: asUsed(n, primary), Reason: problems[n.Name].Message}
 		if i := slices.IndexFunc(pools, func(p datastore.Pool) bool { return p.Name == n.Pool() }); i >= 0 && out.Reason == "" {
 			out.PoolUID, out.Prefixes = pools[i].UID, pools[i].Subnets()
 		}
-		if out.PoolUID != "" && len(n.Services()) > 0 {
+		if out.PoolUID != "" && out.HasServices() {
 			s.WithServices = append(s.WithServices, out)
 		}
 		if out.PoolUID != "" && n.IsRouted() {

@@ -60,6 +60,18 @@ const ConditionReady = "Ready"
 // which a change has taken from it.
 const ConditionRemovedAddressesInUse = "RemovedAddressesInUse"
 
+// ConditionClientAddressPreserved is the type of a condition of a macvlan or ipvlan Network whose pods reach Services. It says
+// whether a server sees the address of the client pod. It has no effect on ConditionReady.
+const ConditionClientAddressPreserved = "ClientAddressPreserved"
+
+// Reasons of ConditionClientAddressPreserved.
+const (
+	// ReasonPreserved is the reason with the status True.
+	ReasonPreserved = "Preserved"
+	// ReasonMasqueraded: on one node at least, clients get the address of that node.
+	ReasonMasqueraded = "Masqueraded"
+)
+
 // Reasons of ConditionReady.
 const (
 	// ReasonReady is the only reason with the status True.

@@ -168,17 +168,23 @@ type OnParent struct {
 	// +optional
 	HostAccess bool `json:"hostAccess,omitempty"`
 
-	// Services are the ranges of Kubernetes Services, which pods then reach by their node. They imply hostAccess, and are
-	// not needed if another interface of the pods has the default route.
-	// +kubebuilder:validation:MinItems=1
-	// +kubebuilder:validation:MaxItems=256
-	// +listType=atomic
+	// Services lets pods reach Kubernetes Services through their node; {} switches it on. It implies hostAccess. The primary
+	// network of pods always has it. Another one needs it only if it has the default route of pods.
 	// +optional
-	Services []CIDR `json:"services,omitempty"`
+	Services *Services `json:"services,omitempty"`
 
 	// AcceptRA lets containers take addresses and routes from router advertisements; with guard, only routes.
 	// +optional
 	AcceptRA bool `json:"acceptRA,omitempty"`
+}
+
+// Services has what pods reach through their node besides the ServiceAddressSet and the link-local addresses of the node.
+type Services struct {
+	// ExtraRanges are further prefixes, such as that of the pods' primary network. Packets to them are masqueraded.
+	// +kubebuilder:validation:MaxItems=256
+	// +listType=atomic
+	// +optional
+	ExtraRanges []CIDR `json:"extraRanges,omitempty"`
 }
 
 // Macvlan has the settings of a network of that type.
@@ -389,7 +395,8 @@ type NetworkStatus struct {
 	// +optional
 	OutdatedPods int32 `json:"outdatedPods,omitempty"`
 
-	// Conditions has the type Ready, which is True if a pod would start on one node at least.
+	// Conditions has the type Ready, which is True if a pod would start on one node at least. A macvlan or ipvlan network
+	// with Services also has ClientAddressPreserved.
 	// +kubebuilder:validation:MaxItems=8
 	// +listType=map
 	// +listMapKey=type

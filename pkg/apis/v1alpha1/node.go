@@ -153,6 +153,15 @@ type NodeNetwork struct {
 	// cannot change in a running pod.
 	// +optional
 	OutdatedPods int32 `json:"outdatedPods,omitempty"`
+
+	// Services is true if pods of this macvlan or ipvlan network reach Services through this node.
+	// +optional
+	Services bool `json:"services,omitempty"`
+
+	// Masqueraded says why servers see the address of this node in such connections, and what to do. It is empty if they
+	// see that of the pod.
+	// +optional
+	Masqueraded string `json:"masqueraded,omitempty"`
 }
 
 // NodeProblem is something on a node that an administrator has to correct.

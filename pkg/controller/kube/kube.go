@@ -1,6 +1,6 @@
 // Package kube is the part of the controller that only Kubernetes has. It keeps a NetworkAttachmentDefinition of each network
-// in the namespaces that the network selects, says which Nodes are switched off, and records events. It writes no status, and
-// the agent does not link it.
+// in the namespaces that the network selects, collects the addresses of Services, says which Nodes are switched off, and
+// records events. It writes no status, and the agent does not link it.
 package kube
 
 import (
@@ -29,8 +29,10 @@ const requestTimeout = 5 * time.Second
 // cluster implements controller.Kubernetes.
 type cluster struct {
 	*definitions
-	client *Client
-	nodes  cache.TypedSharedIndexInformer[*corev1.Node]
+	*serviceAddresses
+	changed func()
+	client  *Client
+	nodes   cache.TypedSharedIndexInformer[*corev1.Node]
 
 	broadcaster record.EventBroadcaster
 	recorder    record.EventRecorder
@@ -42,7 +44,7 @@ type cluster struct {
 func New(client *Client, log *slog.Logger) func(changed func()) controller.Kubernetes {
 	return func(changed func()) controller.Kubernetes {
 		c := &cluster{definitions: newDefinitions(client, log, changed), client: client, nodes: newInformer(client.nodes, &corev1.Node{}),
-			broadcaster: record.NewBroadcaster(), records: make(chan struct{})}
+			serviceAddresses: newServiceAddresses(client, changed), changed: changed, broadcaster: record.NewBroadcaster(), records: make(chan struct{})}
 		c.recorder = c.broadcaster.NewRecorder(runtime.NewScheme(), corev1.EventSource{Component: "underlay-controller"})
 		must(c.nodes.SetTransform(trimNode))
 		for _, p := range []controller.Presence{controller.Silent, controller.Off} {
@@ -66,6 +68,13 @@ func (c *cluster) Run(ctx context.Context) {
 	close(c.records)
 	var running sync.WaitGroup
 	running.Go(func() { c.nodes.RunWithContext(ctx) })
+	running.Go(func() { c.services.RunWithContext(ctx) })
+	running.Go(func() { c.cidrs.RunWithContext(ctx) })
+	running.Go(func() {
+		if cache.WaitForCacheSync(ctx.Done(), c.services.HasSynced, c.cidrs.HasSynced) {
+			c.changed()
+		}
+	})
 	running.Go(func() { c.definitions.run(ctx) })
 	running.Wait()
 }

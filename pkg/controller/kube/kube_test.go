@@ -16,6 +16,7 @@ import (
 
 	nad "github.com/k8snetworkplumbingwg/network-attachment-definition-client/pkg/apis/k8s.cni.cncf.io/v1"
 	corev1 "k8s.io/api/core/v1"
+	networkingv1 "k8s.io/api/networking/v1"
 	apierrors "k8s.io/apimachinery/pkg/api/errors"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/runtime"
@@ -78,7 +79,7 @@ func run(t *testing.T, test func(f *fixture)) {
 	synctest.Test(t, func(t *testing.T) {
 		scheme := runtime.NewScheme()
 		f := &fixture{T: t, api: &clienttesting.Fake{}, store: datastore.Client{Backend: datastoretest.NewFake()}}
-		f.must(nil, errors.Join(corev1.AddToScheme(scheme), nad.AddToScheme(scheme)))
+		f.must(nil, errors.Join(corev1.AddToScheme(scheme), networkingv1.AddToScheme(scheme), nad.AddToScheme(scheme)))
 		tracker := clienttesting.NewObjectTracker(scheme, serializer.NewCodecFactory(scheme).UniversalDecoder())
 		f.api.AddReactor("*", "*", clienttesting.ObjectReaction(tracker))
 		f.api.AddWatchReactor("*", func(a clienttesting.Action) (bool, watch.Interface, error) {
@@ -89,6 +90,9 @@ func run(t *testing.T, test func(f *fixture)) {
 		f.Client = &Client{
 			nodes:      newFake(f.api, core("nodes"), "Node", "", func(l *corev1.NodeList) *[]corev1.Node { return &l.Items }),
 			namespaces: newFake(f.api, core("namespaces"), "Namespace", "", func(l *corev1.NamespaceList) *[]corev1.Namespace { return &l.Items }),
+			services:   newFake(f.api, core("services"), "Service", "", func(l *corev1.ServiceList) *[]corev1.Service { return &l.Items }),
+			serviceCIDRs: newFake(f.api, networkingv1.SchemeGroupVersion.WithResource("servicecidrs"), "ServiceCIDR", "",
+				func(l *networkingv1.ServiceCIDRList) *[]networkingv1.ServiceCIDR { return &l.Items }),
 			events: func(namespace string) resource[*corev1.Event, *corev1.EventList] {
 				return newFake(f.api, core("events"), "Event", namespace, func(l *corev1.EventList) *[]corev1.Event { return &l.Items })
 			},

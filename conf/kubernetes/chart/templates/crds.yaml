@@ -1369,20 +1369,24 @@ spec:
                     type: string
                   services:
                     description: |-
-                      Services are the ranges of Kubernetes Services, which pods then reach by their node. They imply hostAccess, and are
-                      not needed if another interface of the pods has the default route.
-                    items:
-                      description: CIDR is an IPv4 or IPv6 prefix without host bits,
-                        such as 192.0.2.0/24.
-                      maxLength: 49
-                      type: string
-                      x-kubernetes-validations:
-                      - message: must be a prefix without host bits, such as 192.0.2.0/24
-                        rule: isCIDR(self) && cidr(self) == cidr(self).masked()
-                    maxItems: 256
-                    minItems: 1
-                    type: array
-                    x-kubernetes-list-type: atomic
+                      Services lets pods reach Kubernetes Services through their node; {} switches it on. It implies hostAccess. The primary
+                      network of pods always has it. Another one needs it only if it has the default route of pods.
+                    properties:
+                      extraRanges:
+                        description: ExtraRanges are further prefixes, such as that
+                          of the pods' primary network. Packets to them are masqueraded.
+                        items:
+                          description: CIDR is an IPv4 or IPv6 prefix without host
+                            bits, such as 192.0.2.0/24.
+                          maxLength: 49
+                          type: string
+                          x-kubernetes-validations:
+                          - message: must be a prefix without host bits, such as 192.0.2.0/24
+                            rule: isCIDR(self) && cidr(self) == cidr(self).masked()
+                        maxItems: 256
+                        type: array
+                        x-kubernetes-list-type: atomic
+                    type: object
                   vlan:
                     description: VLAN on the parent. If the node has no such sub-interface,
                       one is created.
@@ -1441,20 +1445,24 @@ spec:
                     type: string
                   services:
                     description: |-
-                      Services are the ranges of Kubernetes Services, which pods then reach by their node. They imply hostAccess, and are
-                      not needed if another interface of the pods has the default route.
-                    items:
-                      description: CIDR is an IPv4 or IPv6 prefix without host bits,
-                        such as 192.0.2.0/24.
-                      maxLength: 49
-                      type: string
-                      x-kubernetes-validations:
-                      - message: must be a prefix without host bits, such as 192.0.2.0/24
-                        rule: isCIDR(self) && cidr(self) == cidr(self).masked()
-                    maxItems: 256
-                    minItems: 1
-                    type: array
-                    x-kubernetes-list-type: atomic
+                      Services lets pods reach Kubernetes Services through their node; {} switches it on. It implies hostAccess. The primary
+                      network of pods always has it. Another one needs it only if it has the default route of pods.
+                    properties:
+                      extraRanges:
+                        description: ExtraRanges are further prefixes, such as that
+                          of the pods' primary network. Packets to them are masqueraded.
+                        items:
+                          description: CIDR is an IPv4 or IPv6 prefix without host
+                            bits, such as 192.0.2.0/24.
+                          maxLength: 49
+                          type: string
+                          x-kubernetes-validations:
+                          - message: must be a prefix without host bits, such as 192.0.2.0/24
+                            rule: isCIDR(self) && cidr(self) == cidr(self).masked()
+                        maxItems: 256
+                        type: array
+                        x-kubernetes-list-type: atomic
+                    type: object
                   sourceMACs:
                     description: SourceMACs are the permitted senders in mode Source.
                     items:
@@ -1729,8 +1737,9 @@ spec:
             description: NetworkStatus is written by the controller.
             properties:
               conditions:
-                description: Conditions has the type Ready, which is True if a pod
-                  would start on one node at least.
+                description: |-
+                  Conditions has the type Ready, which is True if a pod would start on one node at least. A macvlan or ipvlan network
+                  with Services also has ClientAddressPreserved.
                 items:
                   description: Condition contains details for one aspect of the current
                     state of this API Resource.
@@ -2142,6 +2151,11 @@ spec:
                       description: Excluded is true if the nodeSelector of the network
                         does not select this node.
                       type: boolean
+                    masqueraded:
+                      description: |-
+                        Masqueraded says why servers see the address of this node in such connections, and what to do. It is empty if they
+                        see that of the pod.
+                      type: string
                     message:
                       description: Message says why no pod would start, and what to
                         do.
@@ -2164,6 +2178,10 @@ spec:
                       type: integer
                     ready:
                       description: Ready is true if a pod would start on this node.
+                      type: boolean
+                    services:
+                      description: Services is true if pods of this macvlan or ipvlan
+                        network reach Services through this node.
                       type: boolean
                   required:
                   - name
@@ -2213,3 +2231,84 @@ spec:
     storage: true
     subresources:
       status: {}
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  annotations:
+    argocd.argoproj.io/sync-options: Prune=false
+    controller-gen.kubebuilder.io/version: v0.22.0
+    helm.sh/resource-policy: keep
+  name: serviceaddresssets.underlay-cni.github.io
+spec:
+  group: underlay-cni.github.io
+  names:
+    categories:
+    - underlay
+    kind: ServiceAddressSet
+    listKind: ServiceAddressSetList
+    plural: serviceaddresssets
+    singular: serviceaddressset
+  scope: Cluster
+  versions:
+  - additionalPrinterColumns:
+    - jsonPath: .spec.omitted
+      name: Omitted
+      type: integer
+    - jsonPath: .metadata.creationTimestamp
+      name: Age
+      type: date
+    name: v1alpha1
+    schema:
+      openAPIV3Schema:
+        description: |-
+          ServiceAddressSet has the addresses of all Kubernetes Services: the ServiceCIDRs, the externalIPs, and the addresses of
+          load balancers that do not have ipMode Proxy. The controller writes it, so that agents need not watch Services. There is
+          one, with the name "cluster".
+        properties:
+          apiVersion:
+            description: |-
+              APIVersion defines the versioned schema of this representation of an object.
+              Servers should convert recognized schemas to the latest internal value, and
+              may reject unrecognized values.
+              More info: https://git.k8s.io/community/contributors/devel/sig-architecture/api-conventions.md#resources
+            type: string
+          kind:
+            description: |-
+              Kind is a string value representing the REST resource this object represents.
+              Servers may infer this from the endpoint the client submits requests to.
+              Cannot be updated.
+              In CamelCase.
+              More info: https://git.k8s.io/community/contributors/devel/sig-architecture/api-conventions.md#types-kinds
+            type: string
+          metadata:
+            type: object
+          spec:
+            description: ServiceAddressSetSpec has the addresses.
+            properties:
+              omitted:
+                description: |-
+                  Omitted is the number of addresses for which there is no room. The first to be left out are the externalIPs of the
+                  namespaces that have the most. Pods send to these addresses as to any other machine.
+                format: int32
+                minimum: 0
+                type: integer
+              prefixes:
+                description: Prefixes are sorted, and as few as can hold exactly these
+                  addresses.
+                items:
+                  maxLength: 49
+                  type: string
+                maxItems: 4096
+                type: array
+                x-kubernetes-list-type: atomic
+            type: object
+        required:
+        - spec
+        type: object
+        x-kubernetes-validations:
+        - message: metadata.name must be cluster
+          rule: self.metadata.name == 'cluster'
+    served: true
+    storage: true
+    subresources: {}

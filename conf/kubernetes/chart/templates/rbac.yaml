@@ -13,7 +13,7 @@ metadata:
   name: underlayd
 rules:
   - apiGroups: [underlay-cni.github.io]
-    resources: [ippools, networks, bgpconfigurations]
+    resources: [ippools, networks, bgpconfigurations, serviceaddresssets]
     verbs: [get, list, watch]
   - apiGroups: [underlay-cni.github.io]
     resources: [ipblocks]
@@ -153,6 +153,16 @@ rules:
   - apiGroups: [""]
     resources: [namespaces]
     verbs: [list, watch]
+  # It publishes the addresses of all Services for the agents.
+  - apiGroups: [""]
+    resources: [services]
+    verbs: [list, watch]
+  - apiGroups: [networking.k8s.io]
+    resources: [servicecidrs]
+    verbs: [list, watch]
+  - apiGroups: [underlay-cni.github.io]
+    resources: [serviceaddresssets]
+    verbs: [get, list, watch, create, update]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -173,7 +183,7 @@ metadata:
     rbac.authorization.k8s.io/aggregate-to-admin: "true"
 rules:
   - apiGroups: [underlay-cni.github.io]
-    resources: [ippools, networks, ipblocks, nodeendpoints, nodestates, bgpconfigurations]
+    resources: [ippools, networks, ipblocks, nodeendpoints, nodestates, bgpconfigurations, serviceaddresssets]
     verbs: [get, list, watch]
   - apiGroups: [k8s.cni.cncf.io]
     resources: [network-attachment-definitions, multi-networkpolicies]
