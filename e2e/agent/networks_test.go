@@ -62,6 +62,9 @@ func TestSecondaryNetworks(t *testing.T) {
 		e2etest.Reaches(t, e2etest.HostStation(t, b.H1), a.Station)
 		e2etest.Reaches(t, a.Station, other.Station)
 		e2etest.WantDefaultRoute(t, a.Namespace, defaultRoute)
+		if routes := e2etest.Exec(t, a.Namespace, "ip", "route", "show", "table", "all", "proto", "141"); strings.Count(routes, " dev net2 table ") != 2 {
+			t.Errorf("the table of net2 lacks its two routes to Services:\n%s", routes)
+		}
 		for _, n := range networks {
 			for _, p := range e2etest.MustLink(t, a.Namespace, n.IfName).Addrs {
 				if p.Addr().IsLinkLocalUnicast() {

@@ -25,6 +25,11 @@ func servicesCluster(t *testing.T, published ...string) (*e2etest.Cluster, []*e2
 		"chain prerouting { type nat hook prerouting priority dstnat; }; }")
 	c.Apply(lanPool(`{"dst": "0.0.0.0/0"}, {"dst": "::/0", "gw": "2001:db8::fe"}`), lab.ServiceAddresses(published...),
 		lab.Network("lan", "type: Macvlan, ipam: {pool: lan}, macvlan: {parent: eth1, services: {}}"))
+	// Without Kubernetes, the agent does not wait for a set, and may see the network first.
+	e2etest.Eventually(t, "the ledger has the addresses", func() bool {
+		list, err := e2etest.LedgerOf(h.Host).Services(t.Context(), "lan")
+		return err == nil && len(list) > 0
+	})
 	return c, []*e2etest.Attachment{
 		e2etest.Attach(t, h.Host, "shimmed", h.FromPool("lan", e2etest.Keys{"services": true})),
 		e2etest.Attach(t, h.Host, "guarded", h.FromPool("lan", e2etest.Keys{"services": true, "guard": true})),
@@ -117,7 +122,8 @@ func TestServiceAddresses(t *testing.T) {
 	c.Nodes[0].StopAgent(syscall.SIGKILL)
 	h.StopAgent(syscall.SIGTERM)
 	h.StartAgent(e2etest.Ours)
-	late := e2etest.Attach(t, h.Host, "late", h.FromPool("lan", e2etest.Keys{"services": true}))
+	// It has a local pool, since the node may have no spare address of the cluster's.
+	late := e2etest.Attach(t, h.Host, "late", e2etest.Conf(t, h.Host, e2etest.Keys{"services": true}))
 	for _, a := range append(all, late) {
 		if got := strings.Join(serviceRoutes(t, a), " "); got != routes {
 			t.Errorf("without the datastore, %s has routes to %q", a.ID, got)

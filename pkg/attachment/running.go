@@ -97,7 +97,7 @@ func (r Running) updateRoutes(remove, add []rtnl.Route) error {
 	var kept []rtnl.Route
 	for _, have := range all {
 		switch {
-		case have.Index != r.Link.Index || have.Table == unix.RT_TABLE_LOCAL || have.Protocol == serviceProtocol:
+		case have.Index != r.Link.Index || have.Table == unix.RT_TABLE_LOCAL || have.Protocol == rtnl.ServiceProtocol:
 		case have.Metric != sourceMetric && slices.ContainsFunc(remove, func(old rtnl.Route) bool {
 			return have.Dst == old.Dst && have.Via == old.Via && have.MTU == old.MTU && have.Metric == cmp.Or(old.Metric, have.Metric)
 		}):

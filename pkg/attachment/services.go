@@ -16,13 +16,9 @@ import (
 	"github.com/underlay-cni/underlay/pkg/rtnl"
 )
 
-const (
-	// serviceProtocol is the protocol number of a container's routes to Services, by which the agent finds them.
-	serviceProtocol = 141
-	// serviceMetric plus the number of the interface is their metric. It is above that of the link's other routes: a tenant can
-	// choose the address of a Service, and must not replace one of them.
-	serviceMetric = 4096
-)
+// serviceMetric plus the number of the interface is the metric of routes to Services. It is above that of the link's other routes: a
+// tenant can choose the address of a Service, and must not replace one of them.
+const serviceMetric = 4096
 
 // waitForServices finds the revision of the network's list of Services. A container must not start without their routes, so it
 // waits for the agent if the ledger has no list yet.
@@ -86,7 +82,7 @@ func syncServiceRoutes(ctx context.Context, h *rtnl.Handle, l rtnl.Link, t LinkT
 	for _, r := range all {
 		switch {
 		case r.Index != l.Index:
-		case r.Protocol == serviceProtocol:
+		case r.Protocol == rtnl.ServiceProtocol:
 			have[key{tableOf(r), r.Dst, r.Via}] = r
 		default:
 			others = append(others, r)
@@ -102,7 +98,7 @@ func syncServiceRoutes(ctx context.Context, h *rtnl.Handle, l rtnl.Link, t LinkT
 		if first < 0 {
 			continue
 		}
-		r := rtnl.Route{Index: l.Index, Dst: linkAddrs[first], Protocol: serviceProtocol, Metric: serviceMetric + interfaceNumber(l.Name)}
+		r := rtnl.Route{Index: l.Index, Dst: linkAddrs[first], Protocol: rtnl.ServiceProtocol, Metric: serviceMetric + interfaceNumber(l.Name)}
 		r.Via, _ = t.nextHop(hostAddrOf[linkAddrs[first]], is4)
 		for _, r.Table = range tablesOf(others, own, r) {
 			for _, r.Dst = range want {

@@ -65,7 +65,7 @@ func TestServices(t *testing.T) {
 				defer k.Close()
 				routes, err := k.AllRoutes()
 				for _, r := range routes {
-					if r.Protocol == serviceProtocol {
+					if r.Protocol == rtnl.ServiceProtocol {
 						got = append(got, r.String())
 					}
 				}

@@ -16,6 +16,9 @@ import (
 // MainTable is the default table.
 const MainTable = unix.RT_TABLE_MAIN
 
+// ServiceProtocol is the protocol number of a container's routes to Kubernetes Services.
+const ServiceProtocol = 141
+
 // Route is a route, or one of its next hops.
 type Route struct {
 	Dst netip.Prefix

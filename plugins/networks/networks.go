@@ -100,7 +100,7 @@ func add(ctx context.Context, req *cni.Request, c *config) (*current.Result, err
 		return first, nil // most pods need neither the agent nor the API server
 	}
 	// Before other networks, which may replace the default route. If the plugin is disabled, Multus may attach the pod to them.
-	if err := routeBySource(req.Netns, req.IfName, first); err != nil {
+	if err := routeBySource(ctx, req.Netns, req.IfName, first); err != nil {
 		return nil, fmt.Errorf("source-based routing for %s: %w", req.IfName, err)
 	}
 	if c.Disabled {
@@ -178,7 +178,7 @@ func (c *config) attach(ctx context.Context, req *cni.Request, p *podRecord) err
 			secondary, err = current.NewResultFromResult(result)
 		}
 		if err == nil {
-			err = routeBySource(p.Netns, a.IfName, secondary)
+			err = routeBySource(ctx, p.Netns, a.IfName, secondary)
 		}
 		if err != nil {
 			return fmt.Errorf("network %s: source-based routing for %s: %w", a.Name, a.IfName, err)

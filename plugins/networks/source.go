@@ -1,9 +1,11 @@
 package main
 
 import (
+	"context"
 	"errors"
 	"math"
 	"net"
+	"net/netip"
 	"slices"
 
 	current "github.com/containernetworking/cni/pkg/types/100"
@@ -12,6 +14,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/underlay-cni/underlay/pkg/netns"
+	"github.com/underlay-cni/underlay/pkg/rtnl"
 )
 
 // firstTable plus the index of an interface is the routing table for packets from its addresses. The plugin sbr uses tables from 100.
@@ -19,7 +22,7 @@ const firstTable = 1000
 
 // routeBySource sets up source-based routing: packets from the addresses of an interface leave by that interface, also to other subnets.
 // Otherwise replies could leave by another one, and the router or the node would drop them, such as the replies to probes of the kubelet.
-func routeBySource(path string, ifName string, result *current.Result) error {
+func routeBySource(ctx context.Context, path string, ifName string, result *current.Result) error {
 	if len(result.IPs) == 0 {
 		return nil
 	}
@@ -59,19 +62,8 @@ func routeBySource(path string, ifName string, result *current.Result) error {
 			// Used only if the interface has no default route: others have lower metrics.
 			routes = append(routes, netlink.Route{LinkIndex: l.Attrs().Index, Type: unix.RTN_UNICAST, Gw: ip.Gateway, Priority: math.MaxInt32})
 		}
-		for _, r := range routes {
-			if r.Type != unix.RTN_UNICAST {
-				continue
-			}
-			r.Table = table
-			r.Flags = 0 // the kernel refuses linkdown
-			// A route by a gateway may need the route to that gateway, which comes later in the list.
-			if r.Gw != nil {
-				r.Flags = int(netlink.FLAG_ONLINK)
-			}
-			if err := h.RouteReplace(&r); err != nil {
-				return err
-			}
+		if err := copyRoutes(ctx, ns, h, routes, table); err != nil {
+			return err
 		}
 		rule := netlink.NewRule()
 		rule.Family, rule.Table, rule.Src = family, table, source
@@ -84,6 +76,42 @@ func routeBySource(path string, ifName string, result *current.Result) error {
 		}
 	}
 	return nil
+}
+
+// copyRoutes adds routes to a table. Those to Services can be thousands, and are sent in batches.
+func copyRoutes(ctx context.Context, ns *netns.NS, h *netlink.Handle, routes []netlink.Route, table int) error {
+	var services []rtnl.Route
+	for _, r := range routes {
+		if r.Type != unix.RTN_UNICAST {
+			continue
+		}
+		if r.Protocol == rtnl.ServiceProtocol && r.Dst != nil {
+			dst, _ := netip.AddrFromSlice(r.Dst.IP)
+			via, _ := netip.AddrFromSlice(r.Gw)
+			bits, _ := r.Dst.Mask.Size()
+			services = append(services, rtnl.Route{Dst: netip.PrefixFrom(dst.Unmap(), bits), Via: via.Unmap(), Onlink: via.IsValid(),
+				Index: r.LinkIndex, Metric: r.Priority, Table: table, Protocol: rtnl.ServiceProtocol})
+			continue
+		}
+		r.Table = table
+		r.Flags = 0 // the kernel refuses linkdown
+		// A route by a gateway may need the route to that gateway, which comes later in the list.
+		if r.Gw != nil {
+			r.Flags = int(netlink.FLAG_ONLINK)
+		}
+		if err := h.RouteReplace(&r); err != nil {
+			return err
+		}
+	}
+	if len(services) == 0 {
+		return nil
+	}
+	batch, err := rtnl.OpenAt(ns.Fd())
+	if err != nil {
+		return err
+	}
+	defer batch.Close()
+	return batch.ChangeRoutes(ctx, services, nil)
 }
 
 // hasRule reports whether packets from an address use a table that has routes. The table of a deleted interface has none.

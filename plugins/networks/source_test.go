@@ -22,7 +22,7 @@ func TestRouteBySource(t *testing.T) {
 		testutil.Batch(t, ns, "ip", "link add net1 index 7 type veth peer name peer\nlink set net1 up\naddr add 192.0.2.2/24 dev net1"+setup)
 		result := &current.Result{IPs: []*current.IPConfig{{Address: net.IPNet{IP: net.IPv4(192, 0, 2, 2), Mask: net.CIDRMask(24, 32)}}}}
 		for _, name := range []string{"net1", "vfio"} {
-			if err := routeBySource(fmt.Sprintf("/proc/%d/fd/%d", os.Getpid(), ns.Fd()), name, result); err != nil {
+			if err := routeBySource(t.Context(), fmt.Sprintf("/proc/%d/fd/%d", os.Getpid(), ns.Fd()), name, result); err != nil {
 				t.Fatal(err)
 			}
 		}
