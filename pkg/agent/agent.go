@@ -231,7 +231,7 @@ func (a *agent) addKubernetesTasks(policies *enforcer.Config) error {
 		return cluster.WatchLocalPolicies(ctx, changed)
 	}
 	policies.Watch = func(ctx context.Context, changed func()) (enforcer.Source, error) {
-		return cluster.WatchPolicies(ctx, changed)
+		return cluster.WatchPolicies(ctx, changed, !guard.HasHook(a.RunDir))
 	}
 	return nil
 }

@@ -70,6 +70,11 @@ func (a *attempt) setEndpoint(ctx context.Context, e guard.Endpoint, finish func
 		return err
 	}
 	e.Index, e.AwaitPolicy = end.Index, awaitsPolicy
+	if end.Master != 0 {
+		if e.Bridge, err = a.parentNL.LinkByIndex(end.Master); err != nil {
+			return err
+		}
+	}
 	err = retryWhile(rtnl.ErrMACInUse, func() error {
 		g, err := guard.Load(ctx, a.client.RunDir())
 		if err != nil {

@@ -134,6 +134,15 @@ func (g guardedVeth) sharedResources(c *call, p parent) ipam.SharedResources {
 	return s
 }
 
+// prepareHost also tells the programs of a bridge, which may be new.
+func (g guardedVeth) prepareHost(ctx context.Context, a *attempt, hostAddrOf map[netip.Prefix]netip.Addr) error {
+	err := g.LinkType.prepareHost(ctx, a, hostAddrOf)
+	if _, bridged := g.LinkType.(Bridged); err != nil || !bridged {
+		return err
+	}
+	return g.enableGuard(ctx, a)
+}
+
 // enableGuard leaves the host end down; Veth.SetUp brings it up.
 func (guardedVeth) enableGuard(ctx context.Context, a *attempt) error {
 	return a.setEndpoint(ctx, a.guardEndpoint(), func(int) error { return nil })

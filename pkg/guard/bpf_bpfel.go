@@ -42,7 +42,8 @@ type bpfCounter uint32
 const (
 	bpfCounterREVISION  bpfCounter = 0
 	bpfCounterHAS_RULES bpfCounter = 1
-	bpfCounterCOUNTERS  bpfCounter = 2
+	bpfCounterHOOK      bpfCounter = 2
+	bpfCounterCOUNTERS  bpfCounter = 3
 )
 
 type bpfDirection uint32
@@ -63,12 +64,14 @@ type bpfDropKey struct {
 type bpfEndpoint struct {
 	_             structs.HostLayout
 	Parent        uint32
+	Bridge        uint32
 	Flags         bpfFlag
 	Mac           [6]uint8
 	ParentMac     [6]uint8
 	Network       uint32
 	Policy        uint32
 	PrefixLengths [4]uint8
+	_             [4]byte
 	Rate          uint64
 	Addresses     [4]bpfAddress
 	EtherTypes    [8]uint16
@@ -105,7 +108,6 @@ type bpfFlow struct {
 	}
 	State bpfFlowState
 	Class bpfFlowClass
-	_     [4]byte
 }
 
 type bpfFlowClass uint32
@@ -130,7 +132,8 @@ type bpfFlowKey struct {
 	Remote     bpfAddress
 	LocalPort  uint16
 	RemotePort uint16
-	Protocol   uint32
+	Protocol   uint16
+	Detour     uint16
 }
 
 type bpfFlowState struct {
@@ -141,6 +144,10 @@ type bpfFlowState struct {
 	Sent         uint32
 	Acknowledged uint32
 	Received     uint32
+	Target       bpfAddress
+	TargetPort   uint16
+	Translated   bool
+	Undecided    bool
 	Direction    uint8
 	Answered     bool
 	InFlight     bool
@@ -186,6 +193,12 @@ type bpfMembership struct {
 	Group  bpfAddress
 	Source bpfAddress
 }
+
+type bpfNetwork uint32
+
+const (
+	bpfNetworkSERVICES bpfNetwork = 4294967295
+)
 
 type bpfParent struct {
 	_               structs.HostLayout
@@ -262,6 +275,13 @@ type bpfSavedFlow struct {
 	State bpfFlowState
 }
 
+type bpfVerdict uint32
+
+const (
+	bpfVerdictALLOW bpfVerdict = 1
+	bpfVerdictDENY  bpfVerdict = 2
+)
+
 type bpfVirtualRouter struct {
 	_       structs.HostLayout
 	Address bpfAddress
@@ -289,17 +309,21 @@ const (
 	bpfMapParents        = "parents"
 	bpfMapPeers          = "peers"
 	bpfMapRules          = "rules"
+	bpfMapSenders        = "senders"
 	bpfMapSourceMacs     = "source_macs"
 	bpfMapSourcePrefixes = "source_prefixes"
 	bpfMapVirtualRouters = "virtual_routers"
+	bpfProgAfterNat      = "after_nat"
 	bpfProgFromContainer = "from_container"
 	bpfProgFromHost      = "from_host"
 	bpfProgFromNetwork   = "from_network"
+	bpfProgProbeHook     = "probe_hook"
 	bpfProgRestoreFlow   = "restore_flow"
 	bpfProgToContainer   = "to_container"
 	bpfVarCounterType    = "counter_type"
 	bpfVarDirectionType  = "direction_type"
 	bpfVarMaxFlows       = "max_flows"
+	bpfVarNetworkType    = "network_type"
 	bpfVarSavedFlowType  = "saved_flow_type"
 )
 
@@ -345,9 +369,11 @@ type bpfSpecs struct {
 //
 // It can be passed ebpf.CollectionSpec.Assign.
 type bpfProgramSpecs struct {
+	AfterNat      *ebpf.ProgramSpec `ebpf:"after_nat"`
 	FromContainer *ebpf.ProgramSpec `ebpf:"from_container"`
 	FromHost      *ebpf.ProgramSpec `ebpf:"from_host"`
 	FromNetwork   *ebpf.ProgramSpec `ebpf:"from_network"`
+	ProbeHook     *ebpf.ProgramSpec `ebpf:"probe_hook"`
 	RestoreFlow   *ebpf.ProgramSpec `ebpf:"restore_flow"`
 	ToContainer   *ebpf.ProgramSpec `ebpf:"to_container"`
 }
@@ -373,6 +399,7 @@ type bpfMapSpecs struct {
 	Parents        *ebpf.MapSpec `ebpf:"parents"`
 	Peers          *ebpf.MapSpec `ebpf:"peers"`
 	Rules          *ebpf.MapSpec `ebpf:"rules"`
+	Senders        *ebpf.MapSpec `ebpf:"senders"`
 	SourceMacs     *ebpf.MapSpec `ebpf:"source_macs"`
 	SourcePrefixes *ebpf.MapSpec `ebpf:"source_prefixes"`
 	VirtualRouters *ebpf.MapSpec `ebpf:"virtual_routers"`
@@ -385,6 +412,7 @@ type bpfVariableSpecs struct {
 	CounterType   *ebpf.VariableSpec `ebpf:"counter_type"`
 	DirectionType *ebpf.VariableSpec `ebpf:"direction_type"`
 	MaxFlows      *ebpf.VariableSpec `ebpf:"max_flows"`
+	NetworkType   *ebpf.VariableSpec `ebpf:"network_type"`
 	SavedFlowType *ebpf.VariableSpec `ebpf:"saved_flow_type"`
 }
 
@@ -425,6 +453,7 @@ type bpfMaps struct {
 	Parents        *ebpf.Map `ebpf:"parents"`
 	Peers          *ebpf.Map `ebpf:"peers"`
 	Rules          *ebpf.Map `ebpf:"rules"`
+	Senders        *ebpf.Map `ebpf:"senders"`
 	SourceMacs     *ebpf.Map `ebpf:"source_macs"`
 	SourcePrefixes *ebpf.Map `ebpf:"source_prefixes"`
 	VirtualRouters *ebpf.Map `ebpf:"virtual_routers"`
@@ -449,6 +478,7 @@ func (m *bpfMaps) Close() error {
 		m.Parents,
 		m.Peers,
 		m.Rules,
+		m.Senders,
 		m.SourceMacs,
 		m.SourcePrefixes,
 		m.VirtualRouters,
@@ -462,6 +492,7 @@ type bpfVariables struct {
 	CounterType   *ebpf.Variable `ebpf:"counter_type"`
 	DirectionType *ebpf.Variable `ebpf:"direction_type"`
 	MaxFlows      *ebpf.Variable `ebpf:"max_flows"`
+	NetworkType   *ebpf.Variable `ebpf:"network_type"`
 	SavedFlowType *ebpf.Variable `ebpf:"saved_flow_type"`
 }
 
@@ -469,18 +500,22 @@ type bpfVariables struct {
 //
 // It can be passed to loadBpfObjects or ebpf.CollectionSpec.LoadAndAssign.
 type bpfPrograms struct {
+	AfterNat      *ebpf.Program `ebpf:"after_nat"`
 	FromContainer *ebpf.Program `ebpf:"from_container"`
 	FromHost      *ebpf.Program `ebpf:"from_host"`
 	FromNetwork   *ebpf.Program `ebpf:"from_network"`
+	ProbeHook     *ebpf.Program `ebpf:"probe_hook"`
 	RestoreFlow   *ebpf.Program `ebpf:"restore_flow"`
 	ToContainer   *ebpf.Program `ebpf:"to_container"`
 }
 
 func (p *bpfPrograms) Close() error {
 	return _BpfClose(
+		p.AfterNat,
 		p.FromContainer,
 		p.FromHost,
 		p.FromNetwork,
+		p.ProbeHook,
 		p.RestoreFlow,
 		p.ToContainer,
 	)

@@ -23,6 +23,8 @@ type Endpoint struct {
 	Index int
 	// Parent is the interface to the network; the zero value if the host routes to the container.
 	Parent rtnl.Link
+	// Bridge is that of which the host end is a port, if it is one.
+	Bridge rtnl.Link
 	// Mode is one of the Mode constants.
 	Mode string
 	// MAC of the interface. With ReplacesMAC, the network sees the MAC of the parent instead.
@@ -128,6 +130,9 @@ func (e Endpoint) flags() (flags bpfFlag) {
 func (g *Guard) writeEntries(w *writer, e Endpoint) bpfEndpoint {
 	index := uint32(e.Index)
 	entry := bpfEndpoint{Parent: uint32(e.Parent.Index), Flags: e.flags(), Mac: mac6(e.MAC), ParentMac: mac6(e.Parent.MAC), Rate: e.Rate}
+	if e.Bridge.Index != 0 {
+		entry.Bridge, entry.ParentMac = uint32(e.Bridge.Index), mac6(e.Bridge.MAC)
+	}
 	allowed := separate(e.Allowed)
 	for i, p := range append([]netip.Prefix{netip.PrefixFrom(rtnl.LinkLocal(entry.Mac), 64)}, e.Addresses...) {
 		if i < len(entry.Addresses) {
@@ -169,10 +174,21 @@ func (g *Guard) addCounters(w *writer, index uint32) {
 	w.add(g.maps.FlowCounts, index, &bpfFlowCount{})
 }
 
+// addressKeys returns the keys of an endpoint in the map addresses.
+func (e bpfEndpoint) addressKeys() (keys []bpfAddressKey) {
+	for _, a := range e.addresses() {
+		keys = append(keys, bpfAddressKey{Scope: e.Parent, Address: toAddress(a)})
+		if e.Bridge != 0 {
+			keys = append(keys, bpfAddressKey{Scope: e.Bridge, Address: toAddress(a)})
+		}
+	}
+	return keys
+}
+
 // publishAddresses writes the entries by which the programs find an endpoint on its parent.
 func (g *Guard) publishAddresses(w *writer, index uint32, e bpfEndpoint, allowed []netip.Prefix) {
-	for _, a := range e.addresses() {
-		w.put(g.maps.Addresses, &bpfAddressKey{Scope: e.Parent, Address: toAddress(a)}, index)
+	for _, key := range e.addressKeys() {
+		w.put(g.maps.Addresses, &key, index)
 	}
 	for _, p := range allowed {
 		w.put(g.maps.SourcePrefixes, prefixKey(e.Parent, p), index)
@@ -181,8 +197,8 @@ func (g *Guard) publishAddresses(w *writer, index uint32, e bpfEndpoint, allowed
 
 // withdrawAddresses undoes publishAddresses. If others on the parent may have one of the prefixes, too, its entry passes to one of them.
 func (g *Guard) withdrawAddresses(w *writer, index uint32, e bpfEndpoint) {
-	for _, a := range e.addresses() {
-		w.deleteOwn(g.maps.Addresses, &bpfAddressKey{Scope: e.Parent, Address: toAddress(a)}, index)
+	for _, key := range e.addressKeys() {
+		w.deleteOwn(g.maps.Addresses, &key, index)
 	}
 	if e.Flags&bpfFlagHAS_PREFIXES == 0 {
 		return

@@ -81,7 +81,7 @@ func (g *Guard) copyFlows(from *oldMap, copied map[bpfFlowKey]bpfFlowState) (map
 
 // socket is a connected socket of TCP or UDP.
 type socket struct {
-	protocol      uint32
+	protocol      uint16
 	local, remote netip.AddrPort
 }
 
@@ -96,7 +96,7 @@ func connections() (inbound map[socket]bool, err error) {
 		return netip.AddrPortFrom(addr.Unmap(), port)
 	}
 	inbound = make(map[socket]bool)
-	for protocol, dump := range map[uint32]func(uint8) ([]*netlink.Socket, error){unix.IPPROTO_TCP: netlink.SocketDiagTCP, unix.IPPROTO_UDP: netlink.SocketDiagUDP} {
+	for protocol, dump := range map[uint16]func(uint8) ([]*netlink.Socket, error){unix.IPPROTO_TCP: netlink.SocketDiagTCP, unix.IPPROTO_UDP: netlink.SocketDiagUDP} {
 		ipv4, err1 := dump(unix.AF_INET)
 		ipv6, err2 := dump(unix.AF_INET6)
 		for _, e := range []error{err1, err2} {

@@ -307,7 +307,7 @@ func TestTimeouts(t *testing.T) {
 	}
 	for port, protocol := range map[uint16]uint32{15: unix.IPPROTO_UDP, 16: unix.IPPROTO_TCP} { // as Seed adds them
 		must(t, g.restoreFlow(bpfSavedFlow{
-			Key: bpfFlowKey{Index: uint32(one.Index), Protocol: protocol, Local: toAddress(one.Addresses[0].Addr()), LocalPort: swap(80),
+			Key: bpfFlowKey{Index: uint32(one.Index), Protocol: uint16(protocol), Local: toAddress(one.Addresses[0].Addr()), LocalPort: swap(80),
 				Remote: toAddress(netip.MustParseAddr("192.0.2.50")), RemotePort: swap(port)},
 			State: bpfFlowState{Seen: monotonic(), Answered: true},
 		}))

@@ -33,9 +33,24 @@ var ErrOtherVersion = errors.New("the eBPF programs are of another version; inst
 // Guard has the programs and maps of a host. Close it.
 type Guard struct {
 	maps     bpfMaps
-	programs bpfPrograms
-	dir      string
-	unlock   func()
+	programs programs
+	// dir has all pins of the host, and pins those of this version.
+	dir, pins string
+	unlock    func()
+}
+
+// programs are those that every kernel has to run.
+type programs struct {
+	FromContainer *ebpf.Program `ebpf:"from_container"`
+	FromHost      *ebpf.Program `ebpf:"from_host"`
+	FromNetwork   *ebpf.Program `ebpf:"from_network"`
+	ToContainer   *ebpf.Program `ebpf:"to_container"`
+	ProbeHook     *ebpf.Program `ebpf:"probe_hook"`
+	RestoreFlow   *ebpf.Program `ebpf:"restore_flow"`
+}
+
+func (p programs) Close() error {
+	return _BpfClose(p.FromContainer, p.FromHost, p.FromNetwork, p.ToContainer, p.ProbeHook, p.RestoreFlow)
 }
 
 // Open opens the programs and maps. The error wraps ErrNotLoaded if there are none, and ErrOtherVersion if they are of another version.
@@ -47,15 +62,15 @@ func Open(ctx context.Context, runDir string) (*Guard, error) { return open(ctx,
 func Load(ctx context.Context, runDir string) (*Guard, error) { return open(ctx, runDir, true) }
 
 func open(ctx context.Context, runDir string, load bool) (_ *Guard, err error) {
-	g, pins := &Guard{dir: dirOf(runDir)}, pinsOf(runDir)
+	g := &Guard{dir: dirOf(runDir), pins: pinsOf(runDir)}
 	if g.unlock, err = fileutil.LockFile(ctx, filepath.Join(runDir, "guard.lock")); err != nil {
 		return nil, err
 	}
-	if err = g.openPins(pins); errors.Is(err, fs.ErrNotExist) {
+	if err = g.openPins(g.pins); errors.Is(err, fs.ErrNotExist) {
 		others, _ := filepath.Glob(g.Path(allVersions))
 		switch {
 		case load:
-			err = g.load(pins)
+			err = g.load()
 		case len(others) > 0:
 			err = ErrOtherVersion
 		default:
@@ -125,7 +140,7 @@ func dirOf(runDir string) string {
 // allVersions matches the names that pinsOf returns.
 const allVersions = "version-*"
 
-// pinsOf returns the directory of this version. It has the folders maps and programs.
+// pinsOf returns the directory of this version. It has the folders maps and programs, and what pinHook pins.
 func pinsOf(runDir string) string {
 	return filepath.Join(dirOf(runDir), fmt.Sprintf("version-%08x", crc32.ChecksumIEEE(_BpfBytes)))
 }
@@ -165,7 +180,7 @@ func (g *Guard) pin(all *ebpf.Collection) (unfinished string, err error) {
 	maps, programs := filepath.Join(unfinished, "maps"), filepath.Join(unfinished, "programs")
 	errs := []error{os.RemoveAll(unfinished), os.MkdirAll(maps, 0o700), os.MkdirAll(programs, 0o700)}
 	for name, m := range all.Maps {
-		if name[0] != '.' { // constants, which only the programs need
+		if !isConstant(name) {
 			errs = append(errs, m.Pin(filepath.Join(maps, name)))
 		}
 	}
@@ -175,11 +190,14 @@ func (g *Guard) pin(all *ebpf.Collection) (unfinished string, err error) {
 	return unfinished, errors.Join(errs...)
 }
 
+// isConstant reports whether a map has constants, which only the programs need.
+func isConstant(name string) bool { return name[0] == '.' }
+
 // publish replaces the pins of all versions by those in the folder unfinished.
-func (g *Guard) publish(unfinished, pins string) error {
+func (g *Guard) publish(unfinished string) error {
 	others, err := filepath.Glob(g.Path(allVersions))
 	for _, dir := range others {
 		err = errors.Join(err, os.RemoveAll(dir))
 	}
-	return errors.Join(err, os.Rename(unfinished, pins))
+	return errors.Join(err, os.Rename(unfinished, g.pins))
 }

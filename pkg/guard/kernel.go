@@ -33,7 +33,7 @@ func Probe(runDir string) error {
 		return err
 	}
 	spec.Maps[bpfMapFlows].MaxEntries = 1
-	all, err := ebpf.NewCollection(spec)
+	all, err := ebpf.NewCollection(withoutHook(spec))
 	if err != nil {
 		return explain(kernelRelease(), err)
 	}

@@ -9,6 +9,7 @@ import (
 	"slices"
 
 	"github.com/cilium/ebpf"
+	"github.com/cilium/ebpf/btf"
 	"golang.org/x/sys/unix"
 
 	"github.com/underlay-cni/underlay/pkg/rtnl"
@@ -17,7 +18,7 @@ import (
 // load loads the programs, attaches them in place of those of another version, and pins them. The maps have the entries of those that are in
 // use, also if their pins were deleted. If load fails or is killed, some containers still have the old program. The old and the new one both know all
 // containers.
-func (g *Guard) load(pins string) error {
+func (g *Guard) load() error {
 	if err := errors.Join(checkBTF(), mountFileSystem()); err != nil {
 		return err
 	}
@@ -57,7 +58,7 @@ func (g *Guard) load(pins string) error {
 	if _, err := g.copyFlows(oldFlows, copied); err != nil { // those that began meanwhile; until now, they may have lost packets
 		return err
 	}
-	return g.publish(unfinished, pins)
+	return g.publish(unfinished)
 }
 
 // create loads the programs, and pins them in the folder unfinished. They use those of the old maps whose layout is the same, and copies of
@@ -74,7 +75,7 @@ func (g *Guard) create(old mapSet) (unfinished string, oldFlows *oldMap, err err
 	}
 	kept, changed := make(mapSet), make(map[string]*oldMap)
 	for name, m := range old {
-		if spec.Maps[name] == nil || name[0] == '.' {
+		if spec.Maps[name] == nil || isConstant(name) {
 			continue
 		}
 		if changed[name], err = describe(m, spec.Maps[name]); err != nil {
@@ -90,7 +91,8 @@ func (g *Guard) create(old mapSet) (unfinished string, oldFlows *oldMap, err err
 		delete(kept, bpfMapFlows)
 		delete(kept, bpfMapFlowCounts)
 	}
-	all, err := ebpf.NewCollectionWithOptions(spec, ebpf.CollectionOptions{MapReplacements: kept})
+	options := ebpf.CollectionOptions{MapReplacements: kept, Cache: btf.NewCache()}
+	all, err := ebpf.NewCollectionWithOptions(withoutHook(spec), options)
 	if err != nil {
 		return "", nil, explain(kernelRelease(), err)
 	}
@@ -103,8 +105,15 @@ func (g *Guard) create(old mapSet) (unfinished string, oldFlows *oldMap, err err
 			return "", nil, fmt.Errorf("copy the entries of eBPF map %s: %w", name, err)
 		}
 	}
-	unfinished, err = g.pin(all)
-	return unfinished, oldFlows, err
+	hook, err := loadHook(spec, all, options)
+	if err != nil {
+		return "", nil, err
+	}
+	defer hook.Close()
+	if unfinished, err = g.pin(all); err != nil {
+		return "", nil, err
+	}
+	return unfinished, oldFlows, pinHook(hook, all.Maps[bpfMapCounters], unfinished)
 }
 
 // isPinned reports whether some version has the map.

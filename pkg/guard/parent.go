@@ -1,6 +1,7 @@
 package guard
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"iter"
@@ -256,7 +257,7 @@ func (g *Guard) Follow(h *rtnl.Handle, known iter.Seq[rtnl.Link]) error {
 	return g.sync(h, known, true)
 }
 
-// linksOf returns the host ends and parents of endpoints that exist, by index. It asks the kernel for the parents, and
+// linksOf returns the host ends, parents and bridges of endpoints that exist, by index. It asks the kernel for the parents, and
 // for host ends that are not known: they may be newer.
 func linksOf(h *rtnl.Handle, known iter.Seq[rtnl.Link], endpoints map[uint32]bpfEndpoint) (map[uint32]rtnl.Link, error) {
 	links, ask := make(map[uint32]rtnl.Link, len(endpoints)), make(map[uint32]bool)
@@ -269,7 +270,7 @@ func linksOf(h *rtnl.Handle, known iter.Seq[rtnl.Link], endpoints map[uint32]bpf
 		if _, ok := links[index]; !ok {
 			ask[index] = true
 		}
-		ask[e.Parent] = true
+		ask[e.Parent], ask[e.Bridge] = true, true
 	}
 	for index := range ask {
 		if l, err := h.LinkByIndex(int(index)); err == nil {
@@ -287,14 +288,14 @@ func (g *Guard) sync(h *rtnl.Handle, known iter.Seq[rtnl.Link], takeCarriers boo
 	if err := errors.Join(err1, err2); err != nil {
 		return err
 	}
-	var errs []error
+	errs := []error{g.ensureHook()}
 	parents := make(map[uint32]bool) // whether an endpoint shares the MAC
 	for index, e := range endpoints {
 		if _, ok := links[index]; !ok {
 			errs = append(errs, g.Delete(h, int(index)))
 			continue
 		}
-		parent, ok := links[e.Parent]
+		parent, ok := links[cmp.Or(e.Parent, e.Bridge)]
 		if takeCarriers && e.Parent != 0 && !parent.Carrier && links[index].Up {
 			e.Flags |= bpfFlagNO_CARRIER
 			errs = append(errs, g.takeCarrier(h, index, e))
@@ -302,7 +303,9 @@ func (g *Guard) sync(h *rtnl.Handle, known iter.Seq[rtnl.Link], takeCarriers boo
 		if !ok {
 			continue
 		}
-		parents[e.Parent] = parents[e.Parent] || e.Flags&bpfFlagREPLACES_MAC != 0
+		if e.Parent != 0 {
+			parents[e.Parent] = parents[e.Parent] || e.Flags&bpfFlagREPLACES_MAC != 0
+		}
 		if mac := mac6(parent.MAC); e.ParentMac != mac {
 			e.ParentMac = mac
 			errs = append(errs, put(g.maps.Endpoints, index, &e, ebpf.UpdateExist))

@@ -223,7 +223,9 @@ func read(c *nftables.Conn, t *nftables.Table) (table, error) {
 		if !s.Anonymous {
 			objects++
 		}
-		frame, elements[s.key] = append(frame, setLine(s.key)), all
+		if frame = append(frame, setLine(s.key)); !s.Dynamic {
+			elements[s.key] = all
+		}
 	}
 	// Use counts chains, named sets, counters and the like. A flag may be dormant.
 	if t.Use != objects || t.Flags != 0 {

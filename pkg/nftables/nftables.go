@@ -34,8 +34,8 @@ type Ruleset struct {
 	// Nodes are the addresses of hosts that have routes to the containers.
 	Nodes []netip.Addr
 	// Services are the ranges of Kubernetes Services. Packets to them from ServiceClients get an address of this host as
-	// their source, so that the answer comes back to it: only this host knows which Service they were for. Packets of these connections are
-	// accepted and marked like those of Forward.
+	// their source, so that the answer comes back to it: only this host knows which Service they were for. Containers with guard keep
+	// their address if the packets leave by their parent. Packets of these connections are accepted and marked like those of Forward.
 	Services, ServiceClients []netip.Prefix
 	// ServiceAddresses are the part of Services that real machines may have, too. Packets to them that this host does not
 	// translate keep their source. The machine answers directly, so conntrack sees one direction only.

@@ -120,6 +120,13 @@ const allShown = `table inet underlay {
 			     "ulh2" : 198.51.100.1 }
 	}
 
+	set hairpins4 {
+		type ipv4_addr . ipv4_addr
+		size 65535
+		flags dynamic,timeout
+		timeout 1m
+	}
+
 	map shims6 {
 		type ifname : ipv6_addr
 		elements = { "ulh1" : 2001:db8::1 }

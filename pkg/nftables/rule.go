@@ -7,6 +7,7 @@ import (
 	"net"
 	"net/netip"
 	"slices"
+	"time"
 
 	"github.com/google/nftables"
 	"github.com/google/nftables/expr"
@@ -15,7 +16,7 @@ import (
 )
 
 // statement is a match or an action of a rule. Its expressions are those that nft generates, so that nft can list them.
-// Each statement loads what it needs into register 1.
+// Each statement loads what it needs, from register 1 on.
 type statement = []expr.Any
 
 // rule is a rule of an inet table.
@@ -73,9 +74,49 @@ func (f ipFamily) rule(comment string, statements ...statement) rule {
 	return newRule(comment+f.note, metaIs(expr.MetaKeyNFPROTO, expr.CmpOpEq, f.proto), slices.Concat(statements...))
 }
 
-// address loads the address at an offset of the IP header.
-func (f ipFamily) address(offset uint32) expr.Any {
-	return &expr.Payload{DestRegister: 1, Base: expr.PayloadBaseNetworkHeader, Offset: offset, Len: f.addrType.Bytes}
+// loader returns the expression that loads something into a register.
+type loader func(register uint32) expr.Any
+
+// addressAt loads the address at an offset of the IP header.
+func (f ipFamily) addressAt(offset uint32) loader {
+	return func(register uint32) expr.Any {
+		return &expr.Payload{DestRegister: register, Base: expr.PayloadBaseNetworkHeader, Offset: offset, Len: f.addrType.Bytes}
+	}
+}
+
+// address is addressAt with register 1.
+func (f ipFamily) address(offset uint32) expr.Any { return f.addressAt(offset)(1) }
+
+// areEqual is "update @set { a . a } a . b @set", for a set of pairsOf: nftables compares only with constants. a and b have a
+// length of 4 or 16 bytes.
+func areEqual(set string, length uint32, a, b loader) statement {
+	next := uint32(unix.NFT_REG32_00) + length/4 // behind register 1
+	return statement{
+		a(1), a(next), &expr.Dynset{SrcRegKey: 1, SetName: set, Operation: unix.NFT_DYNSET_OP_UPDATE},
+		a(1), b(next), &expr.Lookup{SourceRegister: 1, SetName: set},
+	}
+}
+
+// pairsOf returns a set for areEqual. Packets fill it.
+func pairsOf(t nftables.SetDatatype) nftables.Set {
+	return nftables.Set{KeyType: nftables.MustConcatSetType(t, t), Dynamic: true, HasTimeout: true, Timeout: time.Minute}
+}
+
+// sourcePortFrom is "th sport >= 32768".
+func sourcePortFrom(first uint16) statement {
+	return statement{&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Len: 2},
+		&expr.Cmp{Op: expr.CmpOpGte, Register: 1, Data: binary.BigEndian.AppendUint16(nil, first)}}
+}
+
+// snatToPorts is "snat ip to ip saddr:1024-32767 fully-random".
+func (f ipFamily) snatToPorts(first, last uint16) statement {
+	return statement{
+		f.address(f.saddr),
+		&expr.Immediate{Register: 2, Data: binary.BigEndian.AppendUint16(nil, first)},
+		&expr.Immediate{Register: 3, Data: binary.BigEndian.AppendUint16(nil, last)},
+		&expr.NAT{Type: expr.NATTypeSourceNAT, Family: uint32(f.proto), RegAddrMin: 1, RegProtoMin: 2, RegProtoMax: 3,
+			Specified: true, FullyRandom: true},
+	}
 }
 
 // in is "ip saddr @set", for the address at an offset.

@@ -45,7 +45,8 @@ func chains() []chain {
 		sets: []string{"forward4", "forward6", "masquerade4", "masquerade6", "nodes4", "nodes6"}}
 	// Before the masquerading of others, whose choice of an address may be wrong.
 	services := chain{name: "services", kind: nftables.ChainTypeNAT, hook: unix.NF_INET_POST_ROUTING, priority: srcnat - early,
-		sets: []string{"services4", "services6", "clients4", "clients6", "published4", "published6", "shims4", "shims6"}}
+		sets: []string{"services4", "services6", "clients4", "clients6", "published4", "published6", "shims4", "shims6",
+			"hairpins4", "hairpins6", "parents"}}
 	untranslated := chain{name: "untranslated", kind: nftables.ChainTypeFilter, hook: unix.NF_INET_FORWARD, priority: filter - 2*early,
 		sets: []string{"clients4", "clients6", "published4", "published6"}}
 	input := chain{name: "input", kind: nftables.ChainTypeFilter, hook: unix.NF_INET_LOCAL_IN, priority: filter - early,
@@ -82,6 +83,7 @@ func chains() []chain {
 	both(&services, func(f ipFamily) rule {
 		return f.rule("to a machine", isNotDNAT(), f.in(f.saddr, "clients"), f.in(f.daddr, "published"), accept())
 	})
+	add(&services, slices.Concat(keepSource(ipv4()), keepSource(ipv6()))...)
 	both(&services, func(f ipFamily) rule {
 		return newRule("translated, to a container"+f.note, isDNAT(), f.snatByInterface("shims"))
 	})
@@ -100,6 +102,33 @@ func chains() []chain {
 		transportIn(portOffset, 2, portSet().Set), transportIn(vniOffset, 3, vniSet().Set), drop()))
 
 	return []chain{forward, forwardServices, postrouting, services, untranslated, input}
+}
+
+// guardMark is the bit of the packet mark by which package guard says that a packet is from one of its containers, and that it
+// will bring the answers to this host. It is KEEPS_SOURCE there.
+const guardMark = 0x20
+
+// keepSource returns the rules by which a guarded container keeps its address in a translated connection. They translate the source
+// to itself, so no masquerade of kube-proxy follows. Guard sees only what leaves by the container's parent.
+//
+// The host does not know the direct connections of the container, one of which may have the same server and ports. So ephemeral
+// ports move to a range that Linux does not use for them.
+func keepSource(f ipFamily) []rule {
+	const firstUnprivileged, firstEphemeral = 1024, 32768
+	guarded := slices.Concat(hasBit(&expr.Meta{Key: expr.MetaKeyMARK, Register: 1}, guardMark), isDNAT())
+	meta := func(key expr.MetaKey) loader {
+		return func(register uint32) expr.Any { return &expr.Meta{Key: key, Register: register} }
+	}
+	byParent := areEqual("parents", 4, meta(expr.MetaKeyIIF), meta(expr.MetaKeyOIF))
+	rules := []rule{f.rule("of guard, to itself", guarded,
+		areEqual("hairpins"+f.suffix, f.addrType.Bytes, f.addressAt(f.saddr), f.addressAt(f.daddr)), statement{&expr.Masq{}})}
+	for _, protocol := range []byte{unix.IPPROTO_TCP, unix.IPPROTO_UDP, unix.IPPROTO_SCTP} {
+		rules = append(rules, f.rule("of guard, from an ephemeral port", guarded, byParent,
+			metaIs(expr.MetaKeyL4PROTO, expr.CmpOpEq, protocol), sourcePortFrom(firstEphemeral),
+			f.snatToPorts(firstUnprivileged, firstEphemeral-1)))
+	}
+	return append(rules, f.rule("of guard", guarded, byParent,
+		statement{f.address(f.saddr), &expr.NAT{Type: expr.NATTypeSourceNAT, Family: uint32(f.proto), RegAddrMin: 1}}))
 }
 
 // set is a set or a map of the table. Its key is its name, unless it is anonymous.
@@ -124,7 +153,9 @@ func sets() (all []set) {
 	for _, f := range []ipFamily{ipv4(), ipv6()} {
 		add("shims"+f.suffix, nftables.Set{IsMap: true, KeyType: nftables.TypeIFName, KeyByteOrder: binaryutil.NativeEndian,
 			DataType: f.addrType})
+		add("hairpins"+f.suffix, pairsOf(f.addrType))
 	}
+	add("parents", pairsOf(nftables.TypeIFIndex))
 	return all
 }
 

@@ -202,6 +202,13 @@ func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status,
 	}
 	err = t.sync(ctx, now, t.host)
 	out.Policies, out.Problems = new(t.result), t.policyProblems()
+	if hasEgress := func(i api.Isolation) bool { return len(i.Egress) > 0 }; slices.ContainsFunc(t.result.Isolations, hasEgress) &&
+		!guard.HasHook(t.Ledger.RunDir()) {
+		out.Problems = slices.Clone(out.Problems)
+		out.Notice("PolicyBeforeTranslation", "egress policies decide on a destination before this host translates it, so an ipBlock "+
+			"that contains a cluster IP or an address of the host admits all that is behind it",
+			"boot Linux 6.4 or newer, with CONFIG_NETFILTER_BPF_LINK")
+	}
 	if t.awaitsSources(now) {
 		out.Again = max(time.Millisecond, sourcesTimeout-time.Since(t.started))
 	}

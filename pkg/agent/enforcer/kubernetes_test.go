@@ -48,7 +48,7 @@ func TestKubernetesProblems(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		b.Task.source, b.Watch = nil, func(ctx context.Context, changed func()) (Source, error) { return c.WatchPolicies(ctx, changed) }
+		b.Task.source, b.Watch = nil, func(ctx context.Context, changed func()) (Source, error) { return c.WatchPolicies(ctx, changed, true) }
 		if tt.local {
 			b.WatchLocal = func(ctx context.Context, changed func()) (Source, error) { return c.WatchLocalPolicies(ctx, changed) }
 		}

@@ -37,7 +37,7 @@ type Policies struct {
 	client         *Client
 	pods, policies cache.SharedIndexInformer
 	multi          *OptionalInformer
-	// services and endpointSlices are nil for WatchLocalPolicies.
+	// services and endpointSlices are nil unless WatchPolicies was asked for them.
 	services, endpointSlices cache.SharedIndexInformer
 	// invalid are policies whose authors get events.
 	invalid chan *policy.PolicyError
@@ -67,14 +67,18 @@ type policyPod struct {
 	networks    []nad.NetworkStatus
 }
 
-// WatchPolicies watches the policies, pods, namespaces and Services of the cluster until ctx ends. changed is called after each change.
-func (c *Client) WatchPolicies(ctx context.Context, changed func()) (*Policies, error) {
+// WatchPolicies watches the policies, pods and namespaces of the cluster until ctx ends. changed is called after each change.
+// withServices is for a host whose policies do not see the translation of Services; see guard.HasHook.
+func (c *Client) WatchPolicies(ctx context.Context, changed func(), withServices bool) (*Policies, error) {
 	p, err := c.watchPolicies(ctx, changed, "")
 	if err != nil {
 		return nil, err
 	}
+	if err := NotifyChanges(changed, c.Namespaces); err != nil || !withServices {
+		return p, err
+	}
 	p.services, p.endpointSlices = NewInformer(c.Dynamic, serviceResource), NewInformer(c.Dynamic, endpointSliceResource)
-	if err := errors.Join(p.services.SetTransform(toPolicyService), p.endpointSlices.SetTransform(toPolicySlice), NotifyChanges(changed, c.Namespaces)); err != nil {
+	if err := errors.Join(p.services.SetTransform(toPolicyService), p.endpointSlices.SetTransform(toPolicySlice)); err != nil {
 		return nil, err
 	}
 	return p, startInformers(ctx, changed, p.services, p.endpointSlices)

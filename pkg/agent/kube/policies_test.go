@@ -191,7 +191,7 @@ func TestPolicyNamespaces(t *testing.T) {
 	task := newClient(t)
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel() // no requests
-	p, err := task.WatchPolicies(ctx, func() {})
+	p, err := task.WatchPolicies(ctx, func() {}, true)
 	if err != nil {
 		t.Fatal(err)
 	}

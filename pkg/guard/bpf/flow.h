@@ -1,5 +1,5 @@
-// The flows of containers with policies. All are in one table. No flow is displaced: each ends by its own timer, which needs
-// no agent.
+// The flows of containers with policies, and detours. All are in one table. No flow is displaced: each ends by its own timer,
+// which needs no agent.
 
 #pragma once
 
@@ -63,17 +63,24 @@ static __always_inline void count_flow(__u32 index, enum flow_class class, int n
 		__sync_fetch_and_add(&all->flows[0], n);
 }
 
-static int expire(void *map, struct flow_key *key, struct flow *flow)
+static __always_inline long end_flow(const struct flow_key *key, const struct flow *flow)
 {
 	__u32 index = key->index;
 	enum flow_class class = flow->class;
-	struct endpoint *endpoint = bpf_map_lookup_elem(&endpoints, &index);
-	if (endpoint && endpoint->flags & POLICIES && start_timer(key, flow))
-		return 0;
-	long err = bpf_map_delete_elem(map, key);
+	long err = bpf_map_delete_elem(&flows, key);
 	if (!err)
 		count_flow(index, class, -1);
-	else if (err != -ENOENT) // the bucket is locked
+	return err;
+}
+
+static int expire(void *map, struct flow_key *key, struct flow *flow)
+{
+	__u32 index = key->index;
+	struct endpoint *endpoint = bpf_map_lookup_elem(&endpoints, &index);
+	if (endpoint && (key->detour || endpoint->flags & POLICIES) && start_timer(key, flow))
+		return 0;
+	long err = end_flow(key, flow);
+	if (err && err != -ENOENT) // the bucket is locked
 		bpf_timer_start(&flow->timer, SECOND, 0);
 	return 0;
 }

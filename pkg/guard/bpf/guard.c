@@ -5,28 +5,28 @@
 // network, or to the host. from_network and from_host run at the parent, and deliver what the network and the host send. If the
 // host routes to the container, the host forwards the packets itself, and to_container checks what the container receives.
 //
-// This file delivers. sender.h, policy.h and rate.h decide.
+// This file and detour.h deliver. sender.h, policy.h, hook.h and rate.h decide.
 //
 // Functions that are not inlined keep the stack small, of which a chain of calls has 512 bytes. The verifier checks each by
 // itself, with any arguments, so they check their pointers. Before Linux 6.2, such an argument cannot be the key of a map, so
 // they copy keys to their stack.
 
+#include "detour.h"
 #include "group.h"
+#include "hook.h"
 #include "policy.h"
 #include "rate.h"
 #include "sender.h"
 
 // Marks of frames that the programs redirect to a parent, where they meet another program.
-#define TO_HOST 0x756c6768
+#define TO_HOST 0x756c6800
 #define TO_SIBLINGS 0x756c6773 // and to packet sockets of the host, but not to its IP stack
 #define TO_NETWORK 0x756c676e
 
-// tag_of returns the tc_index of what a container sends to the host. It outlasts forwarding, NAT and fragmentation, and so shows
-// whether a packet that the host forwards is from that container.
-static __always_inline __u32 tag_of(__u32 index)
-{
-	return index % 0xffff + 1;
-}
+// Added to TO_HOST.
+#define ONLY_TO_STACK 0x01 // no link of ipvlan may get the frame, since after_nat has yet to decide on it
+#define KEEPS_SOURCE 0x20  // stays in the mark, and tells package nftables that answers will take a detour
+#define HOST_FLAGS 0xff
 
 // bridges reports whether the container reaches others on its parent directly.
 static __always_inline bool bridges(const struct endpoint *endpoint)
@@ -289,7 +289,7 @@ __noinline bool is_for_host(const struct endpoint *endpoint, const struct packet
 	return found && (*found == HOST_ADDRESS || bridges(endpoint) || announces);
 }
 
-// send_to_host delivers the frame as if it came in by the parent. mark is TO_HOST or TO_SIBLINGS.
+// send_to_host delivers the frame as if it came in by the parent. mark is TO_HOST with its flags, or TO_SIBLINGS.
 static __always_inline int send_to_host(struct __sk_buff *skb, __u32 parent, __u32 mark)
 {
 	skb->mark = mark;
@@ -329,16 +329,59 @@ static __always_inline int broadcast_from_container(struct __sk_buff *skb, const
 	return send_to_network(skb, endpoint, packet);
 }
 
-static __always_inline int unicast_from_container(struct __sk_buff *skb, const struct endpoint *endpoint, __u32 index, const struct packet *packet)
+// is_own reports whether an address with which a container may send is one that IPAM has given it.
+static __always_inline bool is_own(struct __sk_buff *skb, const struct endpoint *endpoint, __u32 index, const struct address *address)
 {
-	__u32 parent = endpoint->parent, target = find_mac(parent, &packet->ethernet.destination);
-	if (target == HOST || target == SHARED_MAC) {
-		skb->tc_index = tag_of(index);
-		if (is_for_host(endpoint, packet))
-			return send_to_host(skb, parent, TO_HOST);
-		// The agent probes for the addresses of containers, also where the host has no address.
-		return is_arp(packet) && is_unspecified(&packet->destination) ? send_to_host(skb, parent, TO_SIBLINGS) : drop(index, NO_HOST_ACCESS);
+	return !(endpoint->flags & (HAS_PREFIXES | HAS_MACS)) || owner_of(skb, endpoint->parent, address) == index;
+}
+
+// is_translatable reports whether an address is one of the host or of a Service, and so that of no ipvlan link.
+__noinline bool is_translatable(struct __sk_buff *skb, __u32 parent, const struct address *address)
+{
+	if (!address)
+		return false;
+	struct prefix_key key = {FULL_ADDRESS, parent, *address};
+	enum host_prefix *found = bpf_map_lookup_elem(&host_prefixes, &key);
+	return (found && *found == HOST_ADDRESS) || identity_of(skb, SERVICES, address);
+}
+
+// send_via_host gives the IP stack of the host a packet that is for it, or takes a detour.
+static __always_inline int send_via_host(struct __sk_buff *skb, const struct endpoint *endpoint, __u32 index, const struct packet *packet, bool undecided)
+{
+	__u32 mark = TO_HOST;
+	if (undecided && !is_translatable(skb, endpoint->parent, &packet->destination))
+		mark |= ONLY_TO_STACK;
+	// In mode private, a server on the same link would not find the container.
+	if ((endpoint->flags & (HOST_ACCESS | PRIVATE)) == HOST_ACCESS && is_own(skb, endpoint, index, &packet->source))
+		mark |= KEEPS_SOURCE;
+	if (!equal_macs(&packet->ethernet.destination, endpoint->parent_mac))
+		bpf_skb_store_bytes(skb, 0, endpoint->parent_mac, ETH_ALEN, 0);
+	return send_to_host(skb, endpoint->parent, mark);
+}
+
+// port_of returns where a frame of a container goes: ALL, HOST, SIBLING, NETWORK or another container. It sets via_host.
+static __always_inline __u32 port_of(struct __sk_buff *skb, const struct endpoint *endpoint, __u32 index, struct packet *packet)
+{
+	if (is_broadcast(packet))
+		return ALL;
+	if (!endpoint->parent) {
+		packet->via_host = !endpoint->bridge || equal_macs(&packet->ethernet.destination, endpoint->parent_mac);
+		return HOST;
 	}
+	__u32 port = find_mac(endpoint->parent, &packet->ethernet.destination);
+	bool to_host = port == HOST || port == SHARED_MAC;
+	packet->via_host = to_host && is_for_host(endpoint, packet);
+	if (takes_detour(skb, endpoint, index, packet, true))
+		packet->via_host = to_host = true;
+	return to_host ? HOST : port;
+}
+
+// unicast_from_container delivers a frame that is not for the IP stack of the host. target is the result of port_of.
+static __always_inline int unicast_from_container(struct __sk_buff *skb, const struct endpoint *endpoint, __u32 index, const struct packet *packet, __u32 target)
+{
+	__u32 parent = endpoint->parent;
+	if (target == HOST) // the agent probes for the addresses of containers, also where the host has no address
+		return is_arp(packet) && is_unspecified(&packet->destination) ? send_to_host(skb, parent, TO_SIBLINGS) : drop(index, NO_HOST_ACCESS);
 	if (target == SIBLING && bridges(endpoint))
 		return send_to_host(skb, parent, TO_SIBLINGS);
 	struct endpoint *to = is_container(target) ? bpf_map_lookup_elem(&endpoints, &target) : 0;
@@ -350,7 +393,11 @@ static __always_inline int unicast_from_container(struct __sk_buff *skb, const s
 	__u32 owner = impersonated(skb, endpoint, index, packet);
 	if (owner && !may_hear(to, target, packet, owner))
 		return drop(target, SPOOFED_ADDRESS);
-	return may_receive(skb, to, target, packet, INGRESS) ? deliver(skb, to, target) : TC_ACT_SHOT;
+	if (!may_receive(skb, to, target, packet, INGRESS))
+		return TC_ACT_SHOT;
+	if (may_be_first(packet))
+		takes_detour(skb, to, target, packet, false); // ends one with the same ports
+	return deliver(skb, to, target);
 }
 
 // from_container runs at the host end for each frame that the container sends.
@@ -364,19 +411,30 @@ SEC("tc") int from_container(struct __sk_buff *skb)
 	enum reason reason = parse(skb, &packet);
 	if (reason == PASS)
 		reason = check_sender(skb, endpoint, index, &packet);
-	if (reason == PASS && endpoint->flags & POLICIES && packet.transport)
+	if (reason != PASS)
+		return drop(index, reason);
+	__u32 target = port_of(skb, endpoint, index, &packet);
+	if (endpoint->flags & POLICIES && packet.transport)
 		reason = check_policy(skb, endpoint, index, &packet, EGRESS);
+	if (packet.via_host && packet.transport && endpoint->flags & EGRESS_POLICY && !is_own(skb, endpoint, index, &packet.source) &&
+	    !note_sender(endpoint, index, &packet.source))
+		reason = SOURCE_ADDRESS;
+	bool undecided = reason == POLICY && packet.via_host;
+	if (undecided)
+		reason = leave_to_hook(skb, endpoint, index, &packet);
 	if (reason == PASS && endpoint->rate && !is_within_rate(skb, endpoint->rate, index, &packet))
 		reason = RATE;
 	if (reason != PASS)
 		return drop(index, reason);
-	if (!endpoint->parent) {
+	if (!endpoint->parent || target == HOST)
 		skb->tc_index = tag_of(index);
+	if (!endpoint->parent)
 		return TC_ACT_UNSPEC;
-	}
 	if (!equal_macs(&packet.ethernet.source, endpoint->mac))
 		learn_mac(endpoint->parent, &packet.ethernet.source, index);
-	return is_broadcast(&packet) ? broadcast_from_container(skb, endpoint, index, &packet) : unicast_from_container(skb, endpoint, index, &packet);
+	if (packet.via_host)
+		return send_via_host(skb, endpoint, index, &packet, undecided);
+	return target == ALL ? broadcast_from_container(skb, endpoint, index, &packet) : unicast_from_container(skb, endpoint, index, &packet, target);
 }
 
 // container_behind_host returns the container that a frame to the parent's MAC is for; 0 if it is for the host. The reply to an ARP
@@ -425,9 +483,14 @@ SEC("tc") int from_network(struct __sk_buff *skb)
 {
 	__u32 parent = skb->ifindex;
 	struct packet packet = {};
-	if (skb->mark == TO_HOST || skb->mark == TO_SIBLINGS) {
-		if (skb->mark == TO_SIBLINGS)
-			bpf_skb_change_type(skb, PACKET_OTHERHOST);
+	if ((skb->mark & ~HOST_FLAGS) == TO_HOST) {
+		if (skb->mark & ONLY_TO_STACK && is_intercepted(skb))
+			return TC_ACT_SHOT;
+		skb->mark &= KEEPS_SOURCE;
+		return TC_ACT_UNSPEC;
+	}
+	if (skb->mark == TO_SIBLINGS) {
+		bpf_skb_change_type(skb, PACKET_OTHERHOST);
 		skb->mark = 0;
 		return TC_ACT_UNSPEC;
 	}
@@ -462,6 +525,11 @@ SEC("tc") int from_network(struct __sk_buff *skb)
 		return TC_ACT_SHOT;
 	if (owner && !may_hear(to, target, &packet, owner))
 		return drop(target, SPOOFED_ADDRESS);
+	if (takes_detour(skb, to, target, &packet, false)) { // from_host gets it back, and asks the policies
+		bpf_skb_store_bytes(skb, 0, to->parent_mac, ETH_ALEN, 0);
+		bpf_skb_change_type(skb, PACKET_HOST);
+		return TC_ACT_UNSPEC;
+	}
 	if (!may_receive(skb, to, target, &packet, INGRESS))
 		return TC_ACT_SHOT;
 	if (shared)
@@ -498,6 +566,20 @@ __noinline bool may_receive_from_host(struct __sk_buff *skb, const struct endpoi
 	return false;
 }
 
+// has_translation is is_translated, with the connection on a stack frame of its own.
+__noinline bool has_translation(struct __sk_buff *skb)
+{
+	struct connection c = {};
+	return is_translated(skb, &c);
+}
+
+// forward_to_network sends on what the host has translated and forwards. If it is from a container, the answer has to take a detour.
+static __always_inline int forward_to_network(struct __sk_buff *skb, __u32 parent, struct packet *packet)
+{
+	__u32 owner = parse(skb, packet) == PASS && packet->transport ? owner_of(skb, parent, &packet->source) : 0;
+	return !owner || note_detour(skb, owner, packet, EGRESS) ? TC_ACT_UNSPEC : drop(owner, FLOW_TABLE_FULL);
+}
+
 // from_host runs at the parent for what the host sends, and links without guard on the parent. It delivers frames for containers, so
 // they do not reach the network.
 SEC("tc") int from_host(struct __sk_buff *skb)
@@ -511,8 +593,9 @@ SEC("tc") int from_host(struct __sk_buff *skb)
 	if (has_vlan(skb) || !load(skb, 0, &packet.ethernet, ETH_HLEN))
 		return TC_ACT_UNSPEC;
 	__u32 target = is_broadcast(&packet) ? ALL : find_mac(parent, &packet.ethernet.destination);
+	bool forwarded = skb->ingress_ifindex || skb->tc_index; // new fragments of IPv6 have only the latter
 	if (target != ALL && !is_container(target))
-		return TC_ACT_UNSPEC;
+		return forwarded && has_translation(skb) ? forward_to_network(skb, parent, &packet) : TC_ACT_UNSPEC;
 	__u32 source = find_mac(parent, &packet.ethernet.source);
 	// Only locally administered MACs, which the kernel gives to these links: otherwise one could take over the MAC of a router.
 	if (source == NETWORK && packet.ethernet.source.bytes[0] & 2)
@@ -528,7 +611,13 @@ SEC("tc") int from_host(struct __sk_buff *skb)
 			return TC_ACT_UNSPEC; // to the switch, as with macvlan
 		if (reason != PASS)
 			return drop(target, reason);
-		return may_receive_from_host(skb, to, target, &packet, direction) ? bpf_redirect(target, 0) : TC_ACT_SHOT;
+		packet.via_host = !from_sibling;
+		// A container that reaches itself through a Service gets its own packets back, from the node's address.
+		if ((skb->ingress_ifindex || skb->mark & KEEPS_SOURCE) && is_from(skb, target, parent, origin) && has_translation(skb))
+			direction = NODE;
+		if (!may_receive_from_host(skb, to, target, &packet, direction))
+			return TC_ACT_SHOT;
+		return from_sibling || note_detour(skb, target, &packet, direction) ? bpf_redirect(target, 0) : drop(target, FLOW_TABLE_FULL);
 	}
 	if (reason != PASS)
 		return TC_ACT_UNSPEC;
@@ -553,6 +642,7 @@ SEC("tc") int to_container(struct __sk_buff *skb)
 	enum reason reason = parse(skb, &packet);
 	if (reason != PASS)
 		return drop(index, reason);
+	packet.via_host = true;
 	// A container that reaches itself through a Service gets its own packets back, from the node's address.
 	bool from_node = skb->ingress_ifindex ? skb->ingress_ifindex == index : origin_of(skb) & HOST_SOCKET;
 	return may_receive_from_host(skb, endpoint, index, &packet, from_node ? NODE : INGRESS) ? TC_ACT_UNSPEC : TC_ACT_SHOT;
@@ -566,10 +656,17 @@ SEC("tc") int restore_flow(struct __sk_buff *skb)
 	return !bpf_skb_load_bytes(skb, ETH_HLEN, &saved, sizeof saved) && insert_flow(&saved.key, &saved.state) ? TC_ACT_OK : TC_ACT_SHOT;
 }
 
+// probe_hook is attached nowhere. Go runs it to learn what the other programs find.
+SEC("tc") int probe_hook(struct __sk_buff *skb)
+{
+	return has_hook(skb, false) && has_hook(skb, true) ? TC_ACT_OK : TC_ACT_SHOT;
+}
+
 // These put types that no map has into the BTF, for bpf2go.
 const struct saved_flow *const saved_flow_type;
 const enum direction *const direction_type;
 const enum counter *const counter_type;
+const enum network *const network_type;
 
 // The helpers that read kernel structs need a licence that is compatible with the GPL.
 char _license[] SEC("license") = "Dual BSD/GPL";

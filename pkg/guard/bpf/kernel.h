@@ -2,11 +2,29 @@
 
 #pragma once
 
-#include "maps.h"
+#include "packet.h"
 #include <bpf/bpf_core_read.h>
 
 #define KERNEL __attribute__((preserve_access_index))
-struct net;
+struct bpf_prog_aux {
+	__u32 id;
+} KERNEL;
+struct bpf_prog {
+	struct bpf_prog_aux *aux;
+} KERNEL;
+struct nf_hook_entry {
+	void *priv;
+} KERNEL;
+struct nf_hook_entries {
+	__u16 num_hook_entries;
+	struct nf_hook_entry hooks[];
+} KERNEL;
+struct netns_nf {
+	struct nf_hook_entries *hooks_ipv4[5], *hooks_ipv6[5];
+} KERNEL;
+struct net {
+	struct netns_nf nf;
+} KERNEL;
 typedef struct {
 	struct net *net;
 } KERNEL possible_net_t;
@@ -27,16 +45,47 @@ struct inet_sock___before_6_6 {
 enum inet_flag { INET_FLAGS_TRANSPARENT = 15 };
 struct net_device {
 	possible_net_t nd_net;
+	void *rx_handler;
+	unsigned long priv_flags;
+} KERNEL;
+enum netdev_priv_flags { IFF_MACVLAN_PORT = 1 << 8 };
+union nf_inet_addr {
+	__u32 all[4];
+} KERNEL;
+union nf_conntrack_man_proto {
+	__be16 all;
+} KERNEL;
+struct nf_conntrack_man {
+	union nf_inet_addr u3;
+	union nf_conntrack_man_proto u;
+} KERNEL;
+struct nf_conntrack_tuple {
+	struct nf_conntrack_man src;
+	struct {
+		union nf_inet_addr u3;
+		union {
+			__be16 all;
+		} KERNEL u;
+	} KERNEL dst;
+} KERNEL;
+struct nf_conntrack_tuple_hash {
+	struct nf_conntrack_tuple tuple;
+} KERNEL;
+struct nf_conn {
+	struct nf_conntrack_tuple_hash tuplehash[2];
+	unsigned long status;
 } KERNEL;
 struct dst_entry {
 	struct net_device *dev;
 } KERNEL;
 struct sk_buff {
 	struct net_device *dev;
-	unsigned long _skb_refdst;
+	char cb[48];
+	unsigned long _skb_refdst, _nfct;
+	int skb_iif;
 	struct sock *sk;
 	__u8 ip_summed : 2, encapsulation : 1;
-	__u16 csum_start, csum_offset, mac_header, inner_network_header;
+	__u16 csum_start, csum_offset, mac_header, inner_network_header, tc_index;
 } KERNEL;
 
 // Since Linux 6.2, programs read kernel structs directly. That is faster than bpf_probe_read_kernel, and is permitted with
@@ -120,6 +169,111 @@ static __always_inline enum origin read_origin(bool direct, struct sk_buff *skb)
 __noinline enum origin origin_of(struct __sk_buff *skb)
 {
 	return WITH_SKB(skb, read_origin);
+}
+
+// connection is what the conntrack of the host knows of a packet.
+struct connection {
+	// As the packet came to the host, before any translation.
+	struct address source, destination;
+	__be16 source_port, destination_port;
+	bool is_new;     // the host has seen no reply
+	bool is_reply;
+	bool translated; // the host has changed the destination of the first packet (DNAT)
+};
+
+#define READ_ADDRESS(direct, tuple, side, ipv6, to) \
+	if (ipv6) \
+		*(to) = (struct address){.words = {READ(direct, tuple, side.u3.all[0]), READ(direct, tuple, side.u3.all[1]), \
+						   READ(direct, tuple, side.u3.all[2]), READ(direct, tuple, side.u3.all[3])}}; \
+	else \
+		set_ipv4(to, READ(direct, tuple, side.u3.all[0]))
+
+// read_connection returns false if the host does not track the packet, or if only_translated is set and it has not translated it.
+static __always_inline bool read_connection(bool direct, struct sk_buff *skb, bool ipv6, bool only_translated, struct connection *c)
+{
+	const unsigned long info_mask = 7, new = 2, reply = 3, dnat = 1 << 5; // NFCT_INFOMASK, IP_CT_NEW, IP_CT_IS_REPLY, IPS_DST_NAT
+	if (!bpf_core_field_exists(skb->_nfct))
+		return false;
+	unsigned long nfct = READ(direct, skb, _nfct);
+	if (!(nfct & ~info_mask))
+		return false;
+	struct nf_conn *ct = CAST(direct, struct nf_conn, nfct & ~info_mask);
+	c->translated = READ(direct, ct, status) & dnat;
+	if (only_translated && !c->translated)
+		return false;
+	c->is_new = (nfct & info_mask) == new;
+	c->is_reply = (nfct & info_mask) >= reply;
+	unsigned long at = c->is_reply ? bpf_core_field_offset(ct->tuplehash[1].tuple) : bpf_core_field_offset(ct->tuplehash[0].tuple);
+	struct nf_conntrack_tuple *tuple = CAST(direct, struct nf_conntrack_tuple, (nfct & ~info_mask) + at);
+	READ_ADDRESS(direct, tuple, src, ipv6, &c->source);
+	READ_ADDRESS(direct, tuple, dst, ipv6, &c->destination);
+	c->source_port = READ(direct, tuple, src.u.all);
+	c->destination_port = READ(direct, tuple, dst.u.all);
+	return true;
+}
+
+// is_translated reports whether what the host sends belongs to a connection whose destination it has translated, and reads that.
+__noinline bool is_translated(struct __sk_buff *skb, struct connection *c)
+{
+	return c && WITH_SKB(skb, read_connection, skb->protocol == bpf_htons(ETH_P_IPV6), true, c);
+}
+
+// program_of returns the ID of the program of a struct nf_hook_entry. Other hooks give 0, or garbage.
+__noinline __u32 program_of(unsigned long entry)
+{
+	if (!bpf_rdonly_cast || !bpf_core_type_exists(struct nf_hook_entry))
+		return 0;
+	return CAST(true, struct bpf_prog, CAST(true, struct nf_hook_entry, entry)->priv)->aux->id;
+}
+
+// runs_at reports whether a program is among the last 32 of a struct nf_hook_entries.
+__noinline bool runs_at(unsigned long place, __u32 program)
+{
+	if (!bpf_rdonly_cast || !bpf_core_type_exists(struct nf_hook_entries))
+		return false;
+	struct nf_hook_entries *all = CAST(true, struct nf_hook_entries, place);
+	unsigned long first = place + bpf_core_field_offset(all->hooks), size = bpf_core_type_size(struct nf_hook_entry);
+	__u32 count = all->num_hook_entries;
+#pragma unroll
+	for (__u32 i = 1; i <= 32; i++)
+		if (i <= count && program_of(first + (count - i) * size) == program)
+			return true;
+	return false;
+}
+
+// address_of returns a pointer of the kernel as a number, which the verifier takes it for after a negation.
+static __always_inline unsigned long address_of(const void *pointer)
+{
+	unsigned long address = (unsigned long)pointer;
+	asm volatile("%0 = -%0; %0 = -%0" : "+r"(address));
+	return address;
+}
+
+// has_hook reports whether after_nat sees all that the IP stack of the host receives of a family. Its links end when somebody
+// deletes their pins, and the programs of tc do not.
+__noinline bool has_hook(struct __sk_buff *skb, bool ipv6)
+{
+	enum { INPUT = 1, POSTROUTING = 4 };
+	__u32 program = counter(HOOK);
+	if (!program || !bpf_cast_to_kern_ctx || !bpf_core_field_exists(struct net, nf))
+		return false;
+	struct net *host = ((struct sk_buff *)bpf_cast_to_kern_ctx(skb))->dev->nd_net.net;
+	if (ipv6)
+		return runs_at(address_of(host->nf.hooks_ipv6[INPUT]), program) && runs_at(address_of(host->nf.hooks_ipv6[POSTROUTING]), program);
+	return runs_at(address_of(host->nf.hooks_ipv4[INPUT]), program) && runs_at(address_of(host->nf.hooks_ipv4[POSTROUTING]), program);
+}
+
+static __always_inline bool read_is_intercepted(bool direct, struct sk_buff *skb)
+{
+	struct net_device *dev = READ(direct, skb, dev);
+	return READ(direct, dev, rx_handler) && !(READ_BITS(direct, dev, priv_flags) & bpf_core_enum_value(enum netdev_priv_flags, IFF_MACVLAN_PORT));
+}
+
+// is_intercepted reports whether something may take frames to the MAC of the interface before the IP stack of the host sees them:
+// its ipvlan links, or a bridge of which it is a port.
+__noinline bool is_intercepted(struct __sk_buff *skb)
+{
+	return WITH_SKB(skb, read_is_intercepted);
 }
 
 // is_attached reports whether a container still exists. Its entries may outlast it, if it ended without a DEL.

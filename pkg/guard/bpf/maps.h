@@ -49,6 +49,13 @@ struct address {
 
 // Containers
 
+// tag_of returns the tc_index of what a container sends to the host. It outlasts forwarding, NAT and fragmentation, and so shows
+// whether a packet that the host forwards is from that container.
+static __always_inline __u32 tag_of(__u32 index)
+{
+	return index % 0xffff + 1;
+}
+
 enum flag {
 	EGRESS_POLICY = 1 << 0,  // the container sends only what rules allow
 	INGRESS_POLICY = 1 << 1, // the container receives only what rules allow
@@ -76,8 +83,9 @@ enum flag {
 // endpoint is a guarded interface of a container. Only Go writes it.
 struct endpoint {
 	__u32 parent; // 0 if the host routes to the container
+	__u32 bridge; // of which the host end is a port; else 0
 	enum flag flags;
-	__u8 mac[ETH_ALEN], parent_mac[ETH_ALEN];
+	__u8 mac[ETH_ALEN], parent_mac[ETH_ALEN]; // or that of the bridge
 	__u32 network; // whose identities apply
 	__u32 policy;  // whose rules apply
 	__u8 prefix_lengths[OWN_ADDRESSES];
@@ -100,10 +108,10 @@ struct activity {
 MAP(activities, BPF_MAP_TYPE_HASH, __u32, struct activity, MAX_ENDPOINTS, 0);
 
 struct address_key {
-	__u32 scope; // a parent; 0 for containers that the host routes to
+	__u32 scope; // a parent; 0 for containers that the host routes to, which are also in the scope of their bridge
 	struct address address;
 };
-MAP(addresses, BPF_MAP_TYPE_HASH, struct address_key, __u32, OWN_ADDRESSES * MAX_ENDPOINTS, 0);
+MAP(addresses, BPF_MAP_TYPE_HASH, struct address_key, __u32, 2 * OWN_ADDRESSES * MAX_ENDPOINTS, 0);
 
 #define FULL_ADDRESS (32 + 128)
 struct prefix_key {
@@ -116,6 +124,9 @@ struct prefix_key {
 // any container may have them. learned_sources has the container that claimed such an address last.
 MAP(source_prefixes, BPF_MAP_TYPE_LPM_TRIE, struct prefix_key, __u32, 16 * MAX_ENDPOINTS, BPF_F_NO_PREALLOC);
 MAP(learned_sources, BPF_MAP_TYPE_LRU_HASH, struct address_key, __u32, MAX_ENDPOINTS, 0);
+
+// senders has the container that has last sent to the host with such an address. The scope is a parent or a bridge.
+MAP(senders, BPF_MAP_TYPE_LRU_HASH, struct address_key, __u32, MAX_ENDPOINTS, 0);
 
 // By the index. The address begins with the MAC.
 MAP(source_macs, BPF_MAP_TYPE_LPM_TRIE, struct prefix_key, __u32, 16 * MAX_ENDPOINTS, BPF_F_NO_PREALLOC);
@@ -175,6 +186,8 @@ struct identity {
 	// If the address is that of a container of this host: its index, and the number that applies when it is gone.
 	__u32 index, unselected;
 };
+// On this network, the addresses of Services have an identity, and no others.
+enum network { SERVICES = 0xffffffff };
 MAP(identities, BPF_MAP_TYPE_LPM_TRIE, struct prefix_key, struct identity, 2000000, BPF_F_NO_PREALLOC);
 
 // As the container sees it.
@@ -196,14 +209,22 @@ struct rule_key {
 	__u8 protocol; // 0: any, and any port
 	__be16 port;
 };
-MAP(rules, BPF_MAP_TYPE_LPM_TRIE, struct rule_key, __u32, 2 * 65536, BPF_F_NO_PREALLOC);
+enum verdict { ALLOW = 1, DENY };
+MAP(rules, BPF_MAP_TYPE_LPM_TRIE, struct rule_key, enum verdict, 2 * 65536, BPF_F_NO_PREALLOC);
 
 enum counter {
 	REVISION, // Go increments it after each change of policies or containers. Flows are then checked again
 	HAS_RULES, // 1 if an agent has written to these maps; only Go reads it
+	HOOK,      // the ID of the program after_nat; 0 if the kernel cannot run it
 	COUNTERS,
 };
 MAP(counters, BPF_MAP_TYPE_ARRAY, __u32, __u32, COUNTERS, 0);
+
+static __always_inline __u32 counter(enum counter key)
+{
+	__u32 *value = bpf_map_lookup_elem(&counters, &key);
+	return value ? *value : 0;
+}
 
 // Flows
 
@@ -212,7 +233,8 @@ struct flow_key {
 	__u32 index;
 	struct address local, remote;
 	__be16 local_port, remote_port;
-	__u32 protocol;
+	__u16 protocol;
+	__u16 detour; // 1 in a flow of detour.h, 0 in one of policy.h
 };
 
 enum flow_class { OUTBOUND, INBOUND_TCP, INBOUND_OTHER, OF_NODE, FLOW_CLASSES };
@@ -223,6 +245,11 @@ struct flow_state {
 	__u32 revision;    // at which the policies allowed it
 	// Sequence numbers of TCP: behind what the container has sent, has acknowledged, and has received in order.
 	__u32 sent, acknowledged, received;
+	// If translated, the host has given the flow this destination, which the policies have allowed. See hook.h.
+	struct address target;
+	__be16 target_port;
+	bool translated;
+	bool undecided; // the policies allow it only with another destination, and the host has not given it one
 	__u8 direction; // of the first packet
 	bool answered;
 	bool in_flight; // the peer has not acknowledged all that the container has sent
@@ -257,6 +284,8 @@ MAP(handshakes, BPF_MAP_TYPE_LRU_HASH, struct flow_key, struct handshake, 65536,
 // peers has the time until which something holds between a container and an address.
 enum relation {
 	FRAGMENTS, // they may exchange fragments
+	TRANSLATED_FRAGMENTS, // the container may receive fragments that the host has given this source
+	DETOURED, // their fragments go through the host. The second byte of the relation has the protocol
 	SOLICITED, // the address has sent a neighbour solicitation
 	// The container has given a router a packet, which may come back to another container: one for that address, or one for
 	// any address outside its subnets, which the router may translate. The second has the address ::. The upper 24 bits of the
@@ -284,13 +313,27 @@ __noinline int note_peer(__u32 index, __u32 relation, const struct address *addr
 	return 0;
 }
 
-__noinline bool is_peer(__u32 index, __u32 relation, const struct address *address)
+__noinline int forget_peer(__u32 index, __u32 relation, const struct address *address)
 {
 	if (!address)
-		return false;
+		return 0;
+	struct peer_key key = {index, relation, *address};
+	return bpf_map_delete_elem(&peers, &key);
+}
+
+// peer_until returns when a relation ends; 0 if there is none.
+__noinline __u32 peer_until(__u32 index, __u32 relation, const struct address *address)
+{
+	if (!address)
+		return 0;
 	struct peer_key key = {index, relation, *address};
 	__u32 *until = bpf_map_lookup_elem(&peers, &key);
-	return until && seconds() < *until;
+	return until ? *until : 0;
+}
+
+static __always_inline bool is_peer(__u32 index, __u32 relation, const struct address *address)
+{
+	return peer_until(index, relation, address) > seconds();
 }
 
 // Drops

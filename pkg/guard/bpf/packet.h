@@ -112,6 +112,7 @@ struct packet {
 	__u8 type;     // of ICMP and IGMP; the flags of TCP; the operation of ARP
 	__u8 fragment; // a LATER one has neither ports nor a type
 	__u8 hop_limit;
+	bool via_host; // the IP stack of the host gets it next, or has sent it
 };
 
 static __always_inline bool is_arp(const struct packet *packet)
@@ -204,6 +205,11 @@ enum { // types of ICMPv6; those below are errors
 #define NEIGHBOUR_TARGET 8
 #define NEIGHBOUR_OPTIONS 24
 
+static __always_inline bool has_ports(const struct packet *packet)
+{
+	return packet->protocol == IPPROTO_TCP || packet->protocol == IPPROTO_UDP || packet->protocol == IPPROTO_SCTP;
+}
+
 static __always_inline bool is_icmp(const struct packet *packet)
 {
 	return packet->protocol == IPPROTO_ICMP || packet->protocol == IPPROTO_ICMPV6;
@@ -251,28 +257,47 @@ static __always_inline void set_length(struct __sk_buff *skb, struct packet *pac
 	packet->end = !length && skb->gso_size ? skb->len : from + bpf_ntohs(length);
 }
 
+#define FRAGMENT_OFFSET 0x1fff
+
+static __always_inline void read_ipv4(const struct ipv4_header *h, __u32 offset, struct packet *packet)
+{
+	set_ipv4(&packet->source, h->source);
+	set_ipv4(&packet->destination, h->destination);
+	packet->protocol = h->protocol;
+	packet->hop_limit = h->ttl;
+	packet->transport = offset + (h->version_length & 15) * 4;
+	packet->fragment = bpf_ntohs(h->fragment) & FRAGMENT_OFFSET ? LATER : h->fragment & bpf_htons(0x2000) ? FIRST : WHOLE;
+}
+
 // parse_ipv4 and parse_ipv6 read an IP header at offset. They return false if it is malformed.
 __noinline bool parse_ipv4(struct __sk_buff *skb, __u32 offset, struct packet *packet)
 {
 	struct ipv4_header h;
 	if (!packet || !load(skb, offset, &h, sizeof h) || h.version_length >> 4 != 4 || (h.version_length & 15) < 5)
 		return false;
-	set_ipv4(&packet->source, h.source);
-	set_ipv4(&packet->destination, h.destination);
+	read_ipv4(&h, offset, packet);
 	set_length(skb, packet, offset, h.length);
-	packet->protocol = h.protocol;
-	packet->hop_limit = h.ttl;
-	packet->transport = offset + (h.version_length & 15) * 4;
-	__u16 fragment_offset = bpf_ntohs(h.fragment) & 0x1fff;
-	packet->fragment = fragment_offset ? LATER : h.fragment & bpf_htons(0x2000) ? FIRST : WHOLE;
 	// RFC 1858: such a fragment could replace the flags of TCP.
-	return h.protocol != IPPROTO_ICMPV6 && (h.protocol != IPPROTO_TCP || fragment_offset != 1);
+	return h.protocol != IPPROTO_ICMPV6 && (h.protocol != IPPROTO_TCP || (bpf_ntohs(h.fragment) & FRAGMENT_OFFSET) != 1);
 }
 
 static __always_inline bool is_extension(__u8 header)
 {
 	return header == IPPROTO_HOPOPTS || header == IPPROTO_ROUTING || header == IPPROTO_FRAGMENT ||
 	       header == IPPROTO_DSTOPTS || header == IPPROTO_AH;
+}
+
+#define MAX_EXTENSIONS 6 // more than any real packet has
+
+// read_extension reads the extension header that the protocol of a packet names, and returns its length.
+static __always_inline __u32 read_extension(const struct ipv6_extension *x, struct packet *packet)
+{
+	__u8 header = packet->protocol;
+	packet->protocol = x->next_header;
+	if (header != IPPROTO_FRAGMENT)
+		return header == IPPROTO_AH ? (x->length + 2) * 4 : (x->length + 1) * 8;
+	packet->fragment = bpf_ntohs(x->fragment) >> 3 ? LATER : FIRST;
+	return 8;
 }
 
 __noinline bool parse_ipv6(struct __sk_buff *skb, __u32 offset, struct packet *packet)
@@ -286,7 +311,7 @@ __noinline bool parse_ipv6(struct __sk_buff *skb, __u32 offset, struct packet *p
 	packet->protocol = h.next_header;
 	packet->hop_limit = h.hop_limit;
 	packet->fragment = WHOLE;
-	for (int i = 0; i < 6; i++) { // more than any real packet has
+	for (int i = 0; i < MAX_EXTENSIONS; i++) {
 		packet->transport = offset;
 		// Behind the header of a later fragment follows data.
 		if (!is_extension(packet->protocol) || packet->fragment == LATER)
@@ -294,13 +319,7 @@ __noinline bool parse_ipv6(struct __sk_buff *skb, __u32 offset, struct packet *p
 		struct ipv6_extension x;
 		if (!load(skb, offset, &x, sizeof x))
 			return false;
-		if (packet->protocol == IPPROTO_FRAGMENT) {
-			packet->fragment = bpf_ntohs(x.fragment) >> 3 ? LATER : FIRST;
-			offset += 8;
-		} else {
-			offset += packet->protocol == IPPROTO_AH ? (x.length + 2) * 4 : (x.length + 1) * 8;
-		}
-		packet->protocol = x.next_header;
+		offset += read_extension(&x, packet);
 	}
 	return false;
 }
@@ -315,13 +334,12 @@ __noinline bool parse_transport(struct __sk_buff *skb, struct packet *packet)
 	if (!packet)
 		return false;
 	__u8 protocol = packet->protocol;
-	bool has_ports = protocol == IPPROTO_TCP || protocol == IPPROTO_UDP || protocol == IPPROTO_SCTP;
-	if (packet->fragment == LATER || !(has_ports || is_icmp(packet) || protocol == IPPROTO_IGMP))
+	if (packet->fragment == LATER || !(has_ports(packet) || is_icmp(packet) || protocol == IPPROTO_IGMP))
 		return true;
 	// RFC 7112: the first fragment has this header.
 	if (packet->transport + sizeof h > packet->end || !load(skb, packet->transport, &h, sizeof h))
 		return false;
-	if (has_ports) {
+	if (has_ports(packet)) {
 		packet->source_port = h.halves[0];
 		packet->destination_port = h.halves[1];
 		return true;

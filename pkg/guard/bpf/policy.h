@@ -7,13 +7,6 @@
 #include "kernel.h"
 #include "sender.h"
 
-static __always_inline __u32 current_revision(void)
-{
-	const __u32 key = REVISION;
-	__u32 *value = bpf_map_lookup_elem(&counters, &key);
-	return value ? *value : 0;
-}
-
 // identity_of returns the identity of an address. That of a container of this host ends with the container.
 __noinline __u32 identity_of(struct __sk_buff *skb, __u32 network, const struct address *address)
 {
@@ -26,24 +19,47 @@ __noinline __u32 identity_of(struct __sk_buff *skb, __u32 network, const struct 
 	return identity->index && !is_attached(skb, identity->index) ? identity->unselected : identity->number;
 }
 
-// may_begin reports whether the policies allow a flow that begins in a direction, which may have SOME_RULE.
-__noinline bool may_begin(struct __sk_buff *skb, const struct endpoint *endpoint, const struct flow_key *key, __u32 direction)
+// rules_allow reports whether the rules for an identity allow a flow or, if none of them matches, those for any address.
+__noinline bool rules_allow(__u32 policy, __u32 identity, __u32 direction, __u32 protocol, __u32 port)
+{
+	struct rule_key rule = {FULL_RULE, policy, identity, direction, protocol, port};
+	enum verdict *verdict = identity ? bpf_map_lookup_elem(&rules, &rule) : 0;
+	if (!verdict) {
+		rule.identity = 0;
+		verdict = bpf_map_lookup_elem(&rules, &rule);
+	}
+	return verdict && *verdict == ALLOW;
+}
+
+// is_isolated reports whether rules decide on the flows that begin in a direction.
+static __always_inline bool is_isolated(const struct endpoint *endpoint, __u32 direction)
+{
+	return !(direction & NODE) && !(endpoint->flags & SEEDING) && endpoint->flags & (direction & INGRESS ? INGRESS_POLICY : EGRESS_POLICY);
+}
+
+// may_begin reports whether the policies allow a flow that begins in a direction, which may have SOME_RULE. state may be NULL.
+__noinline bool may_begin(struct __sk_buff *skb, const struct endpoint *endpoint, const struct flow_key *key, const struct flow_state *state, __u32 direction)
 {
 	if (!endpoint || !key)
 		return false;
-	if (direction & NODE || endpoint->flags & SEEDING || !(endpoint->flags & (direction & INGRESS ? INGRESS_POLICY : EGRESS_POLICY)))
+	if (!is_isolated(endpoint, direction))
 		return true;
-	struct rule_key rule = {FULL_RULE, endpoint->policy, 0, direction, key->protocol, direction & INGRESS ? key->local_port : key->remote_port};
-	if (bpf_map_lookup_elem(&rules, &rule))
-		return true;
-	rule.identity = identity_of(skb, endpoint->network, &key->remote);
-	return rule.identity && bpf_map_lookup_elem(&rules, &rule);
+	const struct address *remote = &key->remote;
+	__be16 port = direction & INGRESS ? key->local_port : key->remote_port;
+	if (state && state->translated && direction == EGRESS) {
+		if (equal_addresses(&state->target, &key->local)) // a container always reaches itself
+			return true;
+		remote = &state->target;
+		port = state->target_port;
+	}
+	return rules_allow(endpoint->policy, identity_of(skb, endpoint->network, remote), direction, key->protocol, port);
 }
 
 static __always_inline void set_key(struct flow_key *key, __u32 index, const struct packet *packet, bool egress)
 {
 	key->index = index;
 	key->protocol = packet->protocol;
+	key->detour = false;
 	key->local = egress ? packet->source : packet->destination;
 	key->remote = egress ? packet->destination : packet->source;
 	key->local_port = egress ? packet->source_port : packet->destination_port;
@@ -141,14 +157,22 @@ __noinline bool read_quoted(struct __sk_buff *skb, const struct packet *packet, 
 	return true;
 }
 
-// is_allowed reports whether a flow or a handshake exists, and the policies still allow it.
-static __always_inline bool is_allowed(struct __sk_buff *skb, const struct endpoint *endpoint, const struct flow_key *key)
+// find_flow returns the flow of a packet. A flow that is allowed for its translation holds only for what passes the host: the
+// address in its key may be that of a real machine, such as an externalIP.
+static __always_inline struct flow *find_flow(const struct flow_key *key, const struct packet *packet)
 {
 	struct flow *flow = bpf_map_lookup_elem(&flows, key);
+	return flow && !flow->state.undecided && (packet->via_host || !flow->state.translated) ? flow : 0;
+}
+
+// is_allowed reports whether a flow or a handshake exists, and the policies still allow it.
+static __always_inline bool is_allowed(struct __sk_buff *skb, const struct endpoint *endpoint, const struct flow_key *key, const struct packet *packet)
+{
+	struct flow *flow = find_flow(key, packet);
 	if (flow)
-		return may_begin(skb, endpoint, key, flow->state.direction);
+		return may_begin(skb, endpoint, key, &flow->state, flow->state.direction);
 	struct handshake *handshake = bpf_map_lookup_elem(&handshakes, key);
-	return handshake && may_begin(skb, endpoint, key, handshake->direction);
+	return handshake && may_begin(skb, endpoint, key, 0, handshake->direction);
 }
 
 // A request to a multicast or broadcast address is answered by other addresses, often from other ports. Its flow has only the
@@ -181,12 +205,16 @@ __noinline bool answers_group(const struct endpoint *endpoint, const struct flow
 	return bpf_map_lookup_elem(&flows, &group) && place_of(endpoint, &key->remote) == ON_LINK;
 }
 
+// Added to EGRESS for begin_flow; see flow_state.
+#define UNDECIDED 8
+
 // begin_flow adds the flow of its first packet.
 __noinline enum reason begin_flow(struct __sk_buff *skb, const struct flow_key *key, const struct packet *packet, __u32 direction, __u32 revision)
 {
 	if (!key || !packet)
 		return MALFORMED;
-	struct flow_state state = {.began = seconds(), .seen = seconds(), .revision = revision, .direction = direction};
+	struct flow_state state = {.began = seconds(), .seen = seconds(), .revision = revision, .undecided = direction & UNDECIDED};
+	state.direction = direction &= ~UNDECIDED;
 	if (packet->protocol == IPPROTO_TCP)
 		follow_tcp(skb, &state, packet, EGRESS); // the others begin as handshakes
 	return has_room(key, direction) && insert_flow(key, &state) ? PASS : FLOW_TABLE_FULL;
@@ -195,17 +223,16 @@ __noinline enum reason begin_flow(struct __sk_buff *skb, const struct flow_key *
 // ask_group adds or renews the flow of a request to a group.
 __noinline enum reason ask_group(const struct flow_key *key, __u32 direction)
 {
-	struct flow_key group;
 	if (!key)
 		return MALFORMED;
-	group_flow(&group, key, direction == EGRESS);
-	struct flow *flow = bpf_map_lookup_elem(&flows, &group);
+	struct saved_flow group = {.state = {.seen = seconds(), .direction = direction}}; // takes less stack than its two parts
+	group_flow(&group.key, key, direction == EGRESS);
+	struct flow *flow = bpf_map_lookup_elem(&flows, &group.key);
 	if (flow) {
-		flow->state.seen = seconds();
+		flow->state.seen = group.state.seen;
 		return PASS;
 	}
-	struct flow_state state = {.seen = seconds(), .direction = direction};
-	return has_room(key, direction) && insert_flow(&group, &state) ? PASS : FLOW_TABLE_FULL;
+	return has_room(key, direction) && insert_flow(&group.key, &group.state) ? PASS : FLOW_TABLE_FULL;
 }
 
 // begin_handshake adds the handshake of an inbound TCP connection.
@@ -250,18 +277,18 @@ __noinline enum reason follow_handshake(struct __sk_buff *skb, const struct flow
 }
 
 // continues decides on a packet of a flow or handshake that began in the direction *began. The policies decide again if they have
-// changed since *checked, or if the packet begins anew.
+// changed since *checked, or if the packet begins anew. state is NULL for a handshake.
 static __always_inline bool continues(struct __sk_buff *skb, const struct endpoint *endpoint, const struct flow_key *key,
-				      const struct packet *packet, __u32 direction, __u8 *began, __u32 *checked)
+				      const struct flow_state *state, const struct packet *packet, __u32 direction, __u8 *began, __u32 *checked)
 {
-	__u32 revision = current_revision(), flow = *began;
+	__u32 revision = counter(REVISION), flow = *began;
 	// Others can send with the address and the port of the node, or get them by masquerade. A connection that the node is
 	// part of may be older than the first policy, and have been taken for that of another machine.
 	if (is_request(packet) || (direction == INGRESS && flow == NODE && packet->protocol != IPPROTO_TCP) || (direction == NODE && flow == INGRESS))
 		flow = direction;
 	else if (*checked == revision)
 		return true;
-	if (!may_begin(skb, endpoint, key, flow))
+	if (!may_begin(skb, endpoint, key, state, flow))
 		return false; // the flow stays: it has the direction, which later packets do not show
 	*began = flow;
 	*checked = revision;
@@ -277,8 +304,8 @@ __noinline enum reason check_first(struct __sk_buff *skb, const struct endpoint 
 	bool to_group = !tcp && is_to_group(endpoint, packet);
 	if (endpoint->flags & SEEDING && !(tcp && is_request(packet)))
 		return PASS; // it does not show the direction
-	__u32 revision = current_revision(); // before the rules, which may change meanwhile
-	if (!may_begin(skb, endpoint, key, direction)) {
+	__u32 revision = counter(REVISION); // before the rules, which may change meanwhile
+	if (!may_begin(skb, endpoint, key, 0, direction)) {
 		bool may_answer = !to_group && (packet->protocol == IPPROTO_UDP || is_echo_reply(packet));
 		return may_answer && answers_group(endpoint, key, egress) ? PASS : POLICY;
 	}
@@ -296,6 +323,34 @@ __noinline enum reason check_first(struct __sk_buff *skb, const struct endpoint 
 	return PASS;
 }
 
+// set_target records the destination for which the policies allow a flow that the container has begun.
+static __always_inline void set_target(struct flow_state *state, const struct address *target, __be16 port, bool translated, __u32 revision)
+{
+	state->target = *target;
+	state->target_port = port;
+	state->translated = translated;
+	state->direction = EGRESS;
+	state->revision = revision;
+	state->undecided = false;
+}
+
+// check_answer is for a packet from the host, of a flow that the container began before it had an egress policy. The container may
+// stay silent, as in a watch, so the answer has to show the target. It returns false if the policies do not allow that.
+__noinline bool check_answer(struct __sk_buff *skb, const struct endpoint *endpoint, struct flow_state *state, __u32 protocol)
+{
+	struct connection c;
+	__u32 revision = counter(REVISION);
+	if (!endpoint || !state || state->revision == revision || !is_isolated(endpoint, EGRESS) || !counter(HOOK))
+		return true;
+	__builtin_memset(&c, 0, sizeof c);
+	if (!is_translated(skb, &c) || !c.is_reply)
+		return true;
+	if (!rules_allow(endpoint->policy, identity_of(skb, endpoint->network, &c.source), EGRESS, protocol, c.source_port))
+		return false;
+	set_target(state, &c.source, c.source_port, true, revision);
+	return true;
+}
+
 // check_policy returns why the policies of a container do not allow an IP packet.
 __noinline enum reason check_policy(struct __sk_buff *skb, const struct endpoint *endpoint, __u32 index, const struct packet *packet, __u32 direction)
 {
@@ -307,25 +362,31 @@ __noinline enum reason check_policy(struct __sk_buff *skb, const struct endpoint
 	// Fragments come in any order, and only the first has ports. The others pass to and from peers with which something is
 	// allowed. Without the first one, the receiver delivers none.
 	if (packet->fragment == LATER)
-		return is_peer(index, FRAGMENTS, &key.remote) || may_begin(skb, endpoint, &key, direction | SOME_RULE) ? PASS : POLICY;
+		return is_peer(index, FRAGMENTS, &key.remote) || (!egress && packet->via_host && is_peer(index, TRANSLATED_FRAGMENTS, &key.remote)) ||
+		       may_begin(skb, endpoint, &key, 0, direction | SOME_RULE) ? PASS : POLICY;
 	if (packet->protocol != IPPROTO_TCP && (is_link_protocol(endpoint, index, packet, egress) || is_dhcp(skb, endpoint, index, packet, egress)))
 		return PASS;
 	if (is_icmp_error(packet))
-		return read_quoted(skb, packet, &key, egress) && is_allowed(skb, endpoint, &key) ? PASS : POLICY;
-	struct flow *flow = bpf_map_lookup_elem(&flows, &key);
+		return read_quoted(skb, packet, &key, egress) && is_allowed(skb, endpoint, &key, packet) ? PASS : POLICY;
+	struct flow *flow = find_flow(&key, packet);
+	if (flow && !egress && packet->via_host && flow->state.direction == EGRESS && !flow->state.translated && has_ports(packet) &&
+	    !check_answer(skb, endpoint, &flow->state, key.protocol))
+		return POLICY;
+	if (flow && egress && flow->state.translated && !has_hook(skb, is_ipv6(packet)))
+		return POLICY; // nobody would see that the host has stopped translating it
 	bool may_shake = !flow && packet->protocol == IPPROTO_TCP && !(egress && is_request(packet));
 	struct handshake *handshake = may_shake ? bpf_map_lookup_elem(&handshakes, &key) : 0;
 	enum reason reason = POLICY;
 	if (handshake) {
-		if (continues(skb, endpoint, &key, packet, direction, &handshake->direction, &handshake->revision))
+		if (continues(skb, endpoint, &key, 0, packet, direction, &handshake->direction, &handshake->revision))
 			reason = follow_handshake(skb, &key, handshake, packet, egress);
 	} else if (!flow) {
 		reason = check_first(skb, endpoint, &key, packet, direction);
-	} else if (continues(skb, endpoint, &key, packet, direction, &flow->state.direction, &flow->state.revision)) {
+	} else if (continues(skb, endpoint, &key, &flow->state, packet, direction, &flow->state.direction, &flow->state.revision)) {
 		follow(skb, &key, flow, packet, egress ? EGRESS : INGRESS);
 		reason = PASS;
 	}
 	if (reason == PASS && packet->fragment == FIRST)
-		note_peer(index, FRAGMENTS, &key.remote, DATAGRAMS);
+		note_peer(index, flow && flow->state.translated ? TRANSLATED_FRAGMENTS : FRAGMENTS, &key.remote, DATAGRAMS);
 	return reason;
 }
