@@ -376,6 +376,8 @@ func TestKubernetesRights(t *testing.T) {
 			"[] [nodes/status] [patch]",
 			"[networking.k8s.io] [networkpolicies] [get list watch]",
 			"[k8s.cni.cncf.io] [multi-networkpolicies] [get list watch]",
+			"[policy.networking.k8s.io] [clusternetworkpolicies] [get list watch]",
+			"[apiextensions.k8s.io] [customresourcedefinitions] [list watch]",
 			"[] [services] [get list watch]",
 			"[discovery.k8s.io] [endpointslices] [get list watch]",
 		},

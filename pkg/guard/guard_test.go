@@ -282,7 +282,7 @@ func TestSetPolicies(t *testing.T) {
 			t.Fatal(err)
 		}
 		s := state()
-		if diff := cmp.Diff([]AppliedRule{{rule, []netip.Prefix{prefix}}}, s.Rules, cmp.Comparer(func(a, b netip.Prefix) bool { return a == b })); diff != "" || s.AwaitsPolicy || !s.Ingress || s.Egress {
+		if diff := cmp.Diff([]AppliedRule{{Rule: rule, Peers: []netip.Prefix{prefix}}}, s.Rules, cmp.Comparer(func(a, b netip.Prefix) bool { return a == b })); diff != "" || s.AwaitsPolicy || !s.Ingress || s.Egress {
 			t.Errorf("state %+v; rules (-want +got):\n%s", s, diff)
 		}
 	}

@@ -53,7 +53,8 @@ type EndpointPolicy struct {
 	Ingress, Egress bool
 }
 
-// Rule allows connections.
+// Rule allows or denies connections. Of the rules that match, those with the identity of the remote address go before those with
+// identity 0, and then the one with the fewest ports decides. Without a match, a connection is denied.
 type Rule struct {
 	Policy uint32
 	// Identity of the remote address; 0 matches all addresses.
@@ -65,6 +66,13 @@ type Rule struct {
 	// Port is the destination port, of which the first PortBits bits are compared: 16 for one port, 0 for all.
 	Port     uint16
 	PortBits uint8
+	// Deny: the rule denies. No other rule may differ from it in this field alone.
+	Deny bool
+}
+
+// Contains reports whether the rule has all protocols and ports of another.
+func (r Rule) Contains(other Rule) bool {
+	return r.Protocol == 0 || r.Protocol == other.Protocol && r.PortBits <= other.PortBits && (r.Port^other.Port)>>(16-r.PortBits) == 0
 }
 
 // Bits of a bpfRuleKey.
@@ -82,8 +90,9 @@ func (r Rule) key() bpfRuleKey {
 }
 
 // rule is the reverse of Rule.key. ok is false for an entry that only says that there is some rule.
-func (k bpfRuleKey) rule() (r Rule, ok bool) {
+func (k bpfRuleKey) rule(verdict uint32) (r Rule, ok bool) {
 	r = Rule{Policy: k.Policy, Identity: k.Identity, Egress: k.Direction == uint8(bpfDirectionEGRESS), Protocol: k.Protocol, Port: swap(k.Port)}
+	r.Deny = verdict == uint32(bpfVerdictDENY)
 	if k.Protocol != 0 {
 		r.PortBits = uint8(k.Prefixlen - upToProtocol)
 	}
@@ -95,8 +104,15 @@ func (p Policies) entries() (rules map[bpfRuleKey]uint32, identities map[bpfPref
 	rules, identities = make(map[bpfRuleKey]uint32, len(p.Rules)), make(map[bpfPrefixKey]bpfIdentity, len(p.Identities))
 	for r := range p.Rules {
 		k := r.key()
-		rules[k] = 1
-		rules[bpfRuleKey{Prefixlen: upToDirection, Policy: k.Policy, Identity: k.Identity, Direction: k.Direction | uint8(bpfDirectionSOME_RULE)}] = 1
+		// A later fragment has no ports. It passes if any port is allowed, and else gets the verdict of identity 0, unless all are denied.
+		some := bpfRuleKey{Prefixlen: upToDirection, Policy: k.Policy, Identity: k.Identity, Direction: k.Direction | uint8(bpfDirectionSOME_RULE)}
+		if !r.Deny {
+			rules[k], rules[some] = uint32(bpfVerdictALLOW), uint32(bpfVerdictALLOW)
+			continue
+		}
+		if rules[k] = uint32(bpfVerdictDENY); r.Protocol == 0 && rules[some] == 0 {
+			rules[some] = uint32(bpfVerdictDENY)
+		}
 	}
 	for n, identity := range p.Identities {
 		owner := p.Owners[n]
@@ -105,7 +121,7 @@ func (p Policies) entries() (rules map[bpfRuleKey]uint32, identities map[bpfPref
 	return rules, identities
 }
 
-// SetPolicies makes the maps equal to p. Meanwhile each packet is checked by the old or the new rules. Flows that no rule allows any
+// SetPolicies makes the maps equal to p. Meanwhile no packet passes that both the old and the new rules deny. Flows that no rule allows any
 // more are cut off. If the rules cannot be written, the old ones still apply. last are the policies that the last call has written; nil if
 // SetPolicies has to read the maps, which takes longer.
 func (g *Guard) SetPolicies(p Policies, last *Policies) error {
@@ -128,7 +144,9 @@ func (g *Guard) SetPolicies(p Policies, last *Policies) error {
 	rules, identities := compare(g.maps.Rules, oldRules, newRules), compare(g.maps.Identities, oldIdentities, newIdentities)
 	var w writer
 	w.put(g.maps.Counters, bpfCounterHAS_RULES, uint32(1))
+	denying := denyingPolicies(oldRules, newRules)
 	if !rules.fits || !identities.fits {
+		w.do(func() error { return g.suspend(func(e bpfEndpoint, _ int) bool { return denying[e.Policy] }) })
 		// A map has no room for both the old and the new entries, so the old ones go first, and new flows fail until the new ones
 		// apply. Rules go before identities: without its identity, an address that an ipBlock excepts would match the enclosing block,
 		// which a rule allows.
@@ -136,18 +154,77 @@ func (g *Guard) SetPolicies(p Policies, last *Policies) error {
 		identities.deleteOld(&w)
 	}
 	rules.writeNew(&w)
+	// A policy has no rules for the identities of tables in which it is not. If it has rules that deny, an address with such an identity
+	// would get what identity 0 allows. So an endpoint that leaves or gets such a policy is suspended while identities change.
+	waiting := make(map[int]bool)
+	if len(denying) > 0 {
+		alive := policiesWithRules(p)
+		w.do(func() error {
+			return g.suspend(func(e bpfEndpoint, index int) bool {
+				want, known := p.Endpoints[index]
+				if !known {
+					return denying[e.Policy] && !alive[e.Policy] // its rules are about to be deleted
+				}
+				changes := (want.Ingress || want.Egress) && (want.Policy != e.Policy || want.Network != e.Network)
+				waiting[index] = changes && identities.differs() && (denying[e.Policy] || denying[want.Policy])
+				return waiting[index]
+			})
+		})
+	}
 	identities.writeNew(&w)
 	if w.err != nil {
 		return fmt.Errorf("network policies: %w", w.err) // an endpoint with a part of its identities could allow too much
 	}
-	changed, err := g.setEndpoints(p)
+	changed, err := g.setEndpoints(p, waiting)
 	identities.deleteOld(&w)
-	rules.deleteOld(&w)
+	if len(waiting) > 0 && w.err == nil {
+		resumed, resumeErr := g.setEndpoints(p, nil)
+		changed, err = changed || resumed, errors.Join(err, resumeErr)
+	}
+	if err == nil { // else an endpoint may still have its old policy
+		rules.deleteOld(&w)
+	}
 	// An earlier call may have failed before this step.
 	if changed || rules.differs() || identities.differs() || last == nil {
 		err = errors.Join(err, g.recheckFlows())
 	}
 	return errors.Join(err, w.err)
+}
+
+// denyingPolicies returns the policies that have a rule that denies, in any contents of the map rules.
+func denyingPolicies(contents ...map[bpfRuleKey]uint32) map[uint32]bool {
+	out := make(map[uint32]bool)
+	for _, rules := range contents {
+		for k, verdict := range rules {
+			if verdict == uint32(bpfVerdictDENY) {
+				out[k.Policy] = true
+			}
+		}
+	}
+	return out
+}
+
+// policiesWithRules returns their numbers.
+func policiesWithRules(p Policies) map[uint32]bool {
+	out := make(map[uint32]bool)
+	for r := range p.Rules {
+		out[r.Policy] = true
+	}
+	return out
+}
+
+// suspend gives the endpoints that match policy 0, which has no rules. They begin no flows in the directions in which they are
+// isolated; their established flows go on.
+func (g *Guard) suspend(match func(e bpfEndpoint, index int) bool) error {
+	all, err := entries[uint32, bpfEndpoint](g.maps.Endpoints)
+	errs := []error{err}
+	for index, e := range all {
+		if match(e, int(index)) && e.Policy != 0 {
+			e.Policy = 0
+			errs = append(errs, put(g.maps.Endpoints, index, &e, ebpf.UpdateExist))
+		}
+	}
+	return errors.Join(errs...)
 }
 
 func checkSize(name string, n, limit int) error {
@@ -196,13 +273,13 @@ func (d difference[K, V]) deleteOld(w *writer) {
 	}
 }
 
-// setEndpoints writes the policies of the endpoints in p. Others are newer than p.
-func (g *Guard) setEndpoints(p Policies) (changed bool, err error) {
+// setEndpoints writes the policies of the endpoints in p, but for those that are waiting. Others are newer than p.
+func (g *Guard) setEndpoints(p Policies, waiting map[int]bool) (changed bool, err error) {
 	all, err := entries[uint32, bpfEndpoint](g.maps.Endpoints)
 	errs := []error{err}
 	for index, old := range all {
 		want, ok := p.Endpoints[int(index)]
-		if !ok {
+		if !ok || waiting[int(index)] {
 			continue
 		}
 		e := old

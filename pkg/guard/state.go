@@ -3,6 +3,7 @@ package guard
 import (
 	"cmp"
 	"errors"
+	"maps"
 	"net"
 	"net/netip"
 	"slices"
@@ -34,10 +35,12 @@ type State struct {
 	Drops []Drop
 }
 
-// AppliedRule is a rule with the addresses that it allows; none means all.
+// AppliedRule is a rule with the addresses that it matches; none means all.
 type AppliedRule struct {
 	Rule
 	Peers []netip.Prefix
+	// Except are the parts of Peers that it does not match.
+	Except []netip.Prefix
 }
 
 // State returns the state of an endpoint by the index of its host end. ok is false if there is none.
@@ -147,13 +150,18 @@ func (g *Guard) groups(index uint32) (out []netip.Addr, err error) {
 	return slices.Compact(out), err
 }
 
-// RulesFor returns the rules of an endpoint that allow flows with an address.
+// RulesFor returns the rules of an endpoint that decide about flows with an address. Of those that match a flow, the one with the fewest
+// ports decides.
 func (g *Guard) RulesFor(index int, remote netip.Addr) ([]Rule, error) {
 	e, _, err1 := lookup[bpfEndpoint](g.maps.Endpoints, uint32(index))
 	// The kernel finds the longest prefix, as for the programs.
 	identity, _, err2 := lookup[bpfIdentity](g.maps.Identities, prefixKey(e.Network, hostPrefix(remote)))
 	number := g.numberOf(identity)
 	rules, err3 := g.rules(func(r Rule) bool { return r.Policy == e.Policy && (r.Identity == 0 || r.Identity == number) })
+	own := slices.DeleteFunc(slices.Clone(rules), func(r Rule) bool { return r.Identity == 0 })
+	rules = slices.DeleteFunc(rules, func(r Rule) bool {
+		return r.Identity == 0 && slices.ContainsFunc(own, func(o Rule) bool { return o.Egress == r.Egress && o.Contains(r) })
+	})
 	return rules, errors.Join(err1, err2, err3)
 }
 
@@ -171,13 +179,14 @@ func (g *Guard) numberOf(identity bpfIdentity) uint32 {
 // rules returns the rules that match, sorted.
 func (g *Guard) rules(match func(Rule) bool) (out []Rule, err error) {
 	all, err := entries[bpfRuleKey, uint32](g.maps.Rules)
-	for k := range all {
-		if r, ok := k.rule(); ok && match(r) {
+	for k, verdict := range all {
+		if r, ok := k.rule(verdict); ok && match(r) {
 			out = append(out, r)
 		}
 	}
 	slices.SortFunc(out, func(a, b Rule) int {
-		return cmp.Or(cmp.Compare(a.Identity, b.Identity), cmp.Compare(a.Protocol, b.Protocol), cmp.Compare(a.Port, b.Port), cmp.Compare(a.key().Direction, b.key().Direction))
+		return cmp.Or(cmp.Compare(a.Identity, b.Identity), cmp.Compare(a.Protocol, b.Protocol), cmp.Compare(a.Port, b.Port),
+			cmp.Compare(a.PortBits, b.PortBits), cmp.Compare(a.key().Direction, b.key().Direction))
 	})
 	return out, err
 }
@@ -186,22 +195,41 @@ func (g *Guard) rules(match func(Rule) bool) (out []Rule, err error) {
 func (g *Guard) appliedRules(e bpfEndpoint) (out []AppliedRule, err error) {
 	rules, err1 := g.rules(func(r Rule) bool { return r.Policy == e.Policy })
 	identities, err2 := entries[bpfPrefixKey, bpfIdentity](g.maps.Identities)
-	peers := make(map[uint32][]netip.Prefix)
+	numbers := make(map[netip.Prefix]uint32)
 	for k, identity := range identities {
 		if k.Scope == e.Network {
-			number := g.numberOf(identity)
-			peers[number] = append(peers[number], k.prefix())
+			numbers[k.prefix()] = g.numberOf(identity)
 		}
 	}
-	for _, list := range peers {
-		slices.SortFunc(list, netip.Prefix.Compare)
+	// inside has the prefixes whose next shorter prefix has an identity.
+	peers, inside := make(map[uint32][]netip.Prefix), make(map[uint32][]netip.Prefix)
+	var around []netip.Prefix
+	for _, p := range slices.SortedFunc(maps.Keys(numbers), netip.Prefix.Compare) {
+		peers[numbers[p]] = append(peers[numbers[p]], p)
+		around = slices.DeleteFunc(around, func(outer netip.Prefix) bool { return !outer.Contains(p.Addr()) })
+		if len(around) > 0 {
+			outer := numbers[around[len(around)-1]]
+			inside[outer] = append(inside[outer], p)
+		}
+		around = append(around, p)
+	}
+	exists := make(map[Rule]bool, len(rules))
+	for _, r := range rules {
+		exists[r] = true
 	}
 	for _, r := range rules {
-		switch {
-		case r.Identity == 0:
+		if r.Identity == 0 {
 			out = append(out, AppliedRule{Rule: r})
-		case len(peers[r.Identity]) > 0:
-			out = append(out, AppliedRule{Rule: r, Peers: peers[r.Identity]})
+			continue
+		}
+		applied := AppliedRule{Rule: r, Peers: peers[r.Identity]}
+		for _, p := range inside[r.Identity] {
+			if r.Identity = numbers[p]; !exists[r] {
+				applied.Except = append(applied.Except, p)
+			}
+		}
+		if len(applied.Peers) > 0 {
+			out = append(out, applied)
 		}
 	}
 	return out, errors.Join(err1, err2)

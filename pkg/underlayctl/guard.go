@@ -84,6 +84,8 @@ type guardView struct {
 	AwaitsPolicy bool       `json:"awaitsPolicy,omitempty"`
 	Flows        int        `json:"flows"`
 	Drops        []dropView `json:"drops,omitempty"`
+	// denies: some rule does.
+	denies bool
 }
 
 type dropView struct {
@@ -166,6 +168,7 @@ func newGuardView(id ipam.AttachmentID, s guard.State) guardView {
 		v.Egress = []string{}
 	}
 	for _, r := range s.Rules {
+		v.denies = v.denies || r.Deny
 		if r.Egress {
 			v.Egress = append(v.Egress, describeRule(r))
 		} else {
@@ -175,13 +178,19 @@ func newGuardView(id ipam.AttachmentID, s guard.State) guardView {
 	return v
 }
 
-// describeRule returns text such as "tcp 8080 from 192.0.2.0/24".
+// describeRule returns text such as "tcp 8080 from 192.0.2.0/24" or "deny everything to 10.0.0.0/8 except 10.0.0.1/32".
 func describeRule(r guard.AppliedRule) string {
 	text := describePorts(r.Rule)
-	if r.Identity == 0 {
-		return text
+	if r.Deny {
+		text = "deny " + text
 	}
-	return text + preposition(r.Egress) + join(r.Peers, ", ")
+	if r.Identity != 0 {
+		text += preposition(r.Egress) + join(r.Peers, ", ")
+	}
+	if len(r.Except) > 0 {
+		text += " except " + join(r.Except, ", ")
+	}
+	return text
 }
 
 // preposition stands before the remote address of a connection. egress: the container begins it.
@@ -260,6 +269,9 @@ func (v guardView) print(t *table) {
 		for _, r := range d.rules {
 			t.Field(d.name, r)
 		}
+	}
+	if v.denies {
+		t.Field("Order", "rules with addresses first; then the one with the fewest ports decides")
 	}
 	if v.Ingress != nil || v.Egress != nil {
 		t.Field("Flows", v.Flows)

@@ -26,7 +26,7 @@ const guarded = "guard"
 type tracePolicy struct {
 	// names of the policies that isolate the container; none if the agent does not run.
 	names []string
-	// rules are what they allow with the other end.
+	// rules are those of guard.Guard.RulesFor the other end.
 	rules []guard.Rule
 	// awaited: the agent has not written the rules yet.
 	awaited bool
@@ -83,8 +83,18 @@ func isICMP(protocol uint8) bool {
 	return protocol == unix.IPPROTO_ICMP || protocol == unix.IPPROTO_ICMPV6
 }
 
-func (p tracePort) matches(r guard.Rule) bool {
-	return r.Protocol == 0 || r.Protocol == p.protocol && (r.Port^p.number)>>(16-r.PortBits) == 0
+// isAllowed reports whether the matching rule with the fewest ports allows the port. Without a port, the rules have to allow all.
+func (p tracePort) isAllowed(rules []guard.Rule) bool {
+	var deciding *guard.Rule
+	for _, r := range rules {
+		if r.Deny && p.protocol == 0 && r.Protocol != 0 {
+			return false
+		}
+		if r.Contains(guard.Rule{Protocol: p.protocol, Port: p.number, PortBits: 16}) && (deciding == nil || deciding.Contains(r)) {
+			deciding = &r
+		}
+	}
+	return deciding != nil && !deciding.Deny
 }
 
 // readGuard reads how the programs of package guard connect the two ends, and which policies apply between them.
@@ -203,18 +213,24 @@ func (t *packetTrace) checkPolicy(f traceFacts, egress bool) bool {
 	if isICMP(port.protocol) {
 		port.protocol = icmpOf(other.addr)
 	}
-	var allowed []string
+	if port.isAllowed(p.rules) {
+		return true
+	}
+	var allowed, denied []string
 	for _, r := range p.rules {
-		if isICMP(r.Protocol) && r.Protocol != icmpOf(other.addr) {
-			continue // it is for the other address family
+		switch {
+		case isICMP(r.Protocol) && r.Protocol != icmpOf(other.addr): // it is for the other address family
+		case !r.Deny:
+			allowed = append(allowed, describePorts(r))
+		case r.Protocol != 0:
+			denied = append(denied, describePorts(r))
 		}
-		if port.matches(r) {
-			return true
-		}
-		allowed = append(allowed, describePorts(r))
 	}
 	text := fmt.Sprintf("%s is isolated by %s; allowed%s%s: %s", e, cmp.Or(strings.Join(p.names, ", "), "network policies"), preposition(egress), other.addr,
 		cmp.Or(strings.Join(allowed, ", "), "nothing"))
+	if len(allowed) > 0 && len(denied) > 0 {
+		text += "; denied: " + strings.Join(denied, ", ")
+	}
 	if len(allowed) == 0 || f.port.protocol != 0 {
 		t.fail("%s", text)
 		return false

@@ -194,6 +194,12 @@ func TestTracePolicy(t *testing.T) {
 	ping, ping6 := guard.Rule{Protocol: 1}, guard.Rule{Protocol: 58}
 	web6, db6 := guardedOn("web", "2001:db8::10/64", "bridge"), guardedOn("db", "2001:db8::11/64", "bridge")
 	one, two := []string{"default/db"}, []string{"default/all", "default/db"}
+	admin := []string{"ClusterNetworkPolicy/sql"}
+	const butSQL = "container db, eth0 of network n is isolated by ClusterNetworkPolicy/sql; allowed from 192.0.2.10: everything; denied: tcp 5432"
+	denied := func(r guard.Rule) guard.Rule {
+		r.Deny = true
+		return r
+	}
 	waiting := isolatedBy(db, nil)
 	waiting.policy.awaited = true
 	for _, tt := range []struct {
@@ -213,6 +219,11 @@ func TestTracePolicy(t *testing.T) {
 		{"only a ping", web, isolatedBy(db, one, ping, ping6), "tcp/80", "!container db, eth0 of network n is isolated by default/db; allowed from 192.0.2.10: " + describePorts(ping)},
 		{"any port", web, isolatedBy(db, one, sql), "", "note: container db, eth0 of network n is isolated by default/db; allowed from 192.0.2.10: tcp 5432"},
 		{"everything is allowed", web, isolatedBy(db, one, guard.Rule{}), "tcp/80", "container db, eth0 of network n has 192.0.2.11, on eth1, too"},
+		{"a denied port", web, isolatedBy(db, admin, guard.Rule{}, denied(sql)), "tcp/5432", "!" + butSQL},
+		{"beside a denied port", web, isolatedBy(db, admin, guard.Rule{}, denied(sql)), "tcp/80", "container db, eth0 of network n has 192.0.2.11, on eth1, too"},
+		{"any port but one", web, isolatedBy(db, admin, guard.Rule{}, denied(sql)), "", "note: " + butSQL},
+		{"a port of a denied peer", web, isolatedBy(db, admin, denied(guard.Rule{}), sql), "tcp/5432", "container db, eth0 of network n has 192.0.2.11, on eth1, too"},
+		{"a denied peer", web, isolatedBy(db, one, denied(guard.Rule{})), "", "!container db, eth0 of network n is isolated by default/db; allowed from 192.0.2.10: nothing"},
 		{"egress", isolatedBy(web, one), db, "", "!container web, eth0 of network n is isolated by default/db; allowed to 192.0.2.11: nothing"},
 		{"without the agent", web, isolatedBy(db, nil), "", "!container db, eth0 of network n is isolated by network policies; allowed from 192.0.2.10: nothing"},
 		{"the agent has written no rules yet", web, waiting, "", "!container db, eth0 of network n is cut off from the network until the agent has written its network policies; see: underlayctl status"},

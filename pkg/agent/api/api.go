@@ -221,13 +221,14 @@ type Endpoint struct {
 	Reason string `json:"reason,omitempty"`
 }
 
-// Isolation is an element of /v1/isolations: an interface of a guarded container that network policies isolate. Only what one of them
-// allows passes.
+// Isolation is an element of /v1/isolations: an interface of a guarded container that network policies isolate. Only what they
+// allow passes.
 type Isolation struct {
 	Network   string `json:"network"`
 	Container string `json:"container"`
 	IfName    string `json:"ifName"`
-	// Ingress and Egress are the policies, "namespace/name", that isolate it in each direction; none if everything passes.
+	// Ingress and Egress are the policies, "namespace/name" or "ClusterNetworkPolicy/name", that isolate it in each direction; none if
+	// everything passes.
 	Ingress []string `json:"ingress,omitempty"`
 	Egress  []string `json:"egress,omitempty"`
 }

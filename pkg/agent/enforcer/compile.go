@@ -11,7 +11,6 @@ import (
 
 	networkingv1 "k8s.io/api/networking/v1"
 	"k8s.io/apimachinery/pkg/types"
-	"k8s.io/apimachinery/pkg/util/validation/field"
 
 	"github.com/underlay-cni/underlay/pkg/agent/api"
 	"github.com/underlay-cni/underlay/pkg/agent/policy"
@@ -22,10 +21,14 @@ import (
 const manyPeers = 200
 
 // part has the policies of a network that are compiled together: those of one namespace, or of all that have no part of their own.
+// Each part has all ClusterNetworkPolicies, for the pods of its namespaces.
 type part struct {
 	policy.Output
 	input policy.Input
-	// denied: there is no room for the rules.
+	errs  []*policy.PolicyError
+	// compiled: Output and errs are those of input.
+	compiled bool
+	// denied: there is no room for the rules, even without those of NetworkPolicies.
 	denied bool
 }
 
@@ -44,12 +47,14 @@ func split(in policy.Input, peers int) map[string]*part {
 	shared := &part{input: in}
 	shared.input.Policies = nil
 	parts := map[string]*part{"": shared}
+	shared.input.Muted, shared.input.Serves = make(map[string]bool), func(namespace string) bool { return parts[namespace] == nil }
 	for _, p := range in.Policies {
 		to := shared
 		if count[p.Namespace] > peers {
 			if to = parts[p.Namespace]; to == nil {
 				to = &part{input: in}
 				to.input.Network, to.input.Policies, to.input.Invalid = in.Network+"/"+p.Namespace, nil, nil
+				to.input.Serves = func(namespace string) bool { return namespace == p.Namespace }
 				parts[p.Namespace] = to
 			}
 		}
@@ -58,36 +63,95 @@ func split(in policy.Input, peers int) map[string]*part {
 	return parts
 }
 
+// canMute reports whether the part has NetworkPolicies that are not muted.
+func (p *part) canMute() bool {
+	return slices.ContainsFunc(p.input.Policies, func(n *networkingv1.NetworkPolicy) bool { return !p.input.Muted[n.Namespace] })
+}
+
+// starves reports whether the peers of the part's NetworkPolicies leave pods no room for the rules of ClusterNetworkPolicies.
+func (p *part) starves() bool {
+	if p.Starved == 0 || !p.canMute() {
+		return false
+	}
+	in := p.input
+	in.Muted = make(map[string]bool)
+	for _, n := range in.Policies {
+		in.Muted[n.Namespace] = true
+	}
+	muted, _ := new(policy.Compiler).Compile(in)
+	return muted.Starved < p.Starved
+}
+
+// mute makes the NetworkPolicies of a part allow nothing. It moves them to the shared part, so that they need no identities.
+func mute(parts map[string]*part, key string) {
+	shared := parts[""]
+	for _, n := range parts[key].input.Policies {
+		shared.input.Muted[n.Namespace] = true
+	}
+	if shared.compiled = false; key != "" {
+		shared.input.Policies = append(shared.input.Policies, parts[key].input.Policies...)
+		delete(parts, key)
+	}
+}
+
 // compiled are the policies of all networks.
 type compiled struct {
 	parts   map[string]map[string]*part // by network and namespace; see split
 	invalid []*policy.PolicyError
-	// tooLarge: a pod has no rules, because it would need too many.
-	tooLarge bool
-	// denied are the parts for which there is no room.
-	denied []*part
+	// cramped: some rules are missing for lack of room. starved is how many pods lack those of ClusterNetworkPolicies.
+	cramped bool
+	starved int
 }
 
-// compileParts compiles the policies.
+// compileParts compiles the policies. Where there is no room, NetworkPolicies give way.
 func (t *Task) compileParts(networks map[string]*network, peers int) (c compiled) {
 	c.parts = make(map[string]map[string]*part)
 	for key, n := range networks {
 		n.input.Network = key
 		c.parts[key] = split(n.input, peers)
-		for _, p := range c.parts[key] {
-			var errs []*policy.PolicyError
-			p.Output, errs = t.compiler.Compile(p.input)
-			t.compiled[p.input.Network] = false
-			c.invalid, c.tooLarge = append(c.invalid, errs...), c.tooLarge || p.TooLarge
+	}
+	for {
+		for _, parts := range c.parts {
+			for _, p := range parts {
+				if !p.compiled {
+					p.Output, p.errs = t.compiler.Compile(p.input)
+					p.compiled, t.compiled[p.input.Network] = true, false
+				}
+			}
+		}
+		if !muteStarving(c.parts) && !makeRoom(c.parts) {
+			break
 		}
 	}
-	c.denied = deny(c.parts)
-	for _, p := range c.denied {
-		for _, from := range p.input.Policies {
-			c.invalid = append(c.invalid, tooLarge(from))
+	reported := make(map[string]bool) // each part has the errors of ClusterNetworkPolicies
+	for _, parts := range c.parts {
+		for _, p := range parts {
+			c.cramped, c.starved = c.cramped || p.TooLarge || p.denied || len(p.input.Muted) > 0, c.starved+p.Starved
+			for _, e := range slices.Concat(p.errs, p.roomErrors()) {
+				if !reported[e.Error()] {
+					reported[e.Error()], c.invalid = true, append(c.invalid, e)
+				}
+			}
 		}
 	}
 	return c
+}
+
+// roomErrors returns those of the policies for which the node has no room.
+func (p *part) roomErrors() (errs []*policy.PolicyError) {
+	const fix = "use fewer ports, selectors or ipBlocks"
+	for _, n := range p.input.Policies {
+		if p.input.Muted[n.Namespace] {
+			errs = append(errs, policy.SpecError(n, fmt.Sprintf(
+				"the policies of namespace %s need the most rules on this node, which has no room for all; %s", n.Namespace, fix)))
+		}
+	}
+	if p.denied {
+		for _, n := range p.input.ClusterPolicies {
+			errs = append(errs, policy.SpecError(n, "this node has no room for the rules of all ClusterNetworkPolicies; "+fix))
+		}
+	}
+	return errs
 }
 
 // compileAll compiles the policies of all networks. Each peer can add to the rules of all policies with overlapping ipBlocks. If a pod then
@@ -99,10 +163,10 @@ func (t *Task) compileAll(networks map[string]*network) (best compiled) {
 	}
 	for i, peers := range []int{math.MaxInt, manyPeers, 0} {
 		c := t.compileParts(networks, peers)
-		if i == 0 || len(c.invalid) < len(best.invalid) {
+		if i == 0 || cmp.Or(cmp.Compare(c.starved, best.starved), cmp.Compare(len(c.invalid), len(best.invalid))) < 0 {
 			best = c
 		}
-		if !c.tooLarge && len(c.denied) == 0 {
+		if !c.cramped {
 			break
 		}
 	}
@@ -114,34 +178,61 @@ func (t *Task) compileAll(networks map[string]*network) (best compiled) {
 	return best
 }
 
-// deny removes the rules of the largest parts until the tables have room for the others.
-func deny(networks map[string]map[string]*part) (denied []*part) {
-	for {
-		var all []*part
-		identities, rules := 0, 0
-		for _, parts := range networks {
-			for _, p := range parts {
-				identities, rules = identities+len(p.Identities), rules+len(p.Rules)
-				all = append(all, p)
+// muteStarving mutes the parts that starve pods, and reports whether there were any.
+func muteStarving(networks map[string]map[string]*part) (muted bool) {
+	for _, parts := range networks {
+		for _, key := range slices.Sorted(maps.Keys(parts)) { // the shared part first, before others join it
+			if parts[key].starves() {
+				mute(parts, key)
+				muted = true
 			}
 		}
-		if identities <= guard.MaxIdentities && rules <= guard.MaxRules {
-			return denied
+	}
+	return muted
+}
+
+// makeRoom mutes the largest parts until the tables have room for the others, and reports whether it has muted any. If none is left
+// to mute, it removes the rules of the largest.
+func makeRoom(networks map[string]map[string]*part) (muted bool) {
+	type placed struct {
+		*part
+		network, key string
+	}
+	var all []placed
+	identities, rules := 0, 0
+	for network, parts := range networks {
+		for key, p := range parts {
+			identities, rules = identities+len(p.Identities), rules+len(p.Rules)
+			all = append(all, placed{p, network, key})
 		}
-		size := func(p *part) int { return len(p.Identities) }
+	}
+	candidates := slices.DeleteFunc(slices.Clone(all), func(p placed) bool { return !p.canMute() })
+	canMute := len(candidates) > 0
+	if !canMute {
+		candidates = all
+	}
+	for len(candidates) > 0 && (identities > guard.MaxIdentities || rules > guard.MaxRules) {
+		size := func(p placed) int { return len(p.Identities) }
 		if rules > guard.MaxRules {
-			size = func(p *part) int { return len(p.Rules) }
+			size = func(p placed) int { return len(p.Rules) }
 		}
-		largest := slices.MaxFunc(all, func(a, b *part) int {
+		largest := slices.MaxFunc(candidates, func(a, b placed) int {
 			return cmp.Or(cmp.Compare(size(a), size(b)), cmp.Compare(a.input.Network, b.input.Network)) // the same at each sync
 		})
-		largest.denied, largest.Identities, largest.Unselected, largest.Rules = true, nil, nil, nil
-		denied = append(denied, largest)
+		candidates = slices.DeleteFunc(candidates, func(p placed) bool { return p == largest })
+		identities, rules = identities-len(largest.Identities), rules-len(largest.Rules)
+		if muted = canMute; muted {
+			mute(networks[largest.network], largest.key)
+			continue
+		}
+		largest.denied, largest.Starved = true, len(largest.Endpoints)
+		largest.Identities, largest.Unselected, largest.Rules = nil, nil, nil
 	}
+	return muted
 }
 
 // compile returns the tables of package guard, the interfaces that policies isolate, and the policies without effect. If the tables have no room
-// for all policies, those of the namespaces that need the most allow nothing.
+// for all policies, the NetworkPolicies of the namespaces that need the most allow nothing.
 func (t *Task) compile(networks map[string]*network) (guard.Policies, []api.Isolation, findings) {
 	all := t.compileAll(networks)
 	for _, e := range all.invalid {
@@ -183,19 +274,16 @@ func (t *Task) setOwners(out map[guard.NetworkPrefix]guard.Owner, n *network, p 
 	}
 }
 
-func tooLarge(p *networkingv1.NetworkPolicy) *policy.PolicyError {
-	return &policy.PolicyError{Policy: p, Fields: field.ErrorList{field.Invalid(field.NewPath("spec"), field.OmitValueType{},
-		fmt.Sprintf("the policies of namespace %s need the most rules on this node, which has no room for all; use fewer ports, selectors or ipBlocks", p.Namespace))}}
-}
-
 // setEndpoints adds the endpoints of a network, and returns those that policies isolate.
 func (t *Task) setEndpoints(out map[int]guard.EndpointPolicy, n *network, parts map[string]*part) (isolated []api.Isolation) {
 	known := map[types.NamespacedName]bool{{}: true} // without a pod, no policy applies
 	for _, p := range n.input.Pods {
-		known[p.Name] = p.Local && !p.HostNetwork // else it replaces a pod whose container still runs here
+		_, hasNamespace := n.input.Namespaces[p.Name.Namespace] // ClusterNetworkPolicies select by its labels
+		// A pod in the host's network replaces one whose container still runs here.
+		known[p.Name] = !p.HostNetwork && (hasNamespace || len(n.input.ClusterPolicies) == 0)
 	}
 	for pod, endpoints := range n.pods {
-		if !known[pod] && len(n.input.Policies) > 0 {
+		if !known[pod] && n.input.HasPolicies() {
 			continue // its labels are not known; the last policies apply
 		}
 		from := parts[pod.Namespace]

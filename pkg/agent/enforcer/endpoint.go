@@ -54,7 +54,7 @@ func newAddressBook() *addressBook {
 // one that another pod has by now.
 func (n *network) setAddresses() {
 	for i, p := range n.input.Pods {
-		if !p.Local || p.HostNetwork {
+		if p.HostNetwork {
 			continue
 		}
 		kept := slices.DeleteFunc(slices.Clone(p.Addresses), func(addr netip.Addr) bool {

@@ -206,7 +206,7 @@ func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status,
 		!guard.HasHook(t.Ledger.RunDir()) {
 		out.Problems = slices.Clone(out.Problems)
 		out.Notice("PolicyBeforeTranslation", "egress policies decide on a destination before this host translates it, so an ipBlock "+
-			"that contains a cluster IP or an address of the host admits all that is behind it",
+			"that contains an externalIP or an address of the host admits all that is behind it",
 			"boot Linux 6.4 or newer, with CONFIG_NETFILTER_BPF_LINK")
 	}
 	if t.awaitsSources(now) {
@@ -368,7 +368,7 @@ func (t *Task) enforce(ctx context.Context, now *state.Snapshot, h *rtnl.Handle,
 		errs = append(errs, err)
 		n.input.Sources = now.Cluster.VXLANSources
 		n.setAddresses()
-		if err == nil && len(n.input.Policies) == 0 {
+		if err == nil && !n.input.HasPolicies() {
 			open = append(open, n.name)
 		} else {
 			closed = append(closed, n.name)

@@ -26,6 +26,7 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/types"
 	"k8s.io/apimachinery/pkg/util/intstr"
+	cnp "sigs.k8s.io/network-policy-api/apis/v1beta1"
 
 	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/client"
@@ -52,6 +53,7 @@ func TestMain(m *testing.M) {
 type source struct {
 	enforced func() // called when policies are written; may be nil
 	policies map[string][]*networkingv1.NetworkPolicy
+	cluster  []*cnp.ClusterNetworkPolicy // of all networks
 	pods     map[string][]policy.Pod
 	err      error           // of Pods
 	warned   map[string]bool // namespaces of invalid policies
@@ -59,9 +61,9 @@ type source struct {
 }
 
 func (s *source) Synced() bool { return !s.unsynced.Load() }
-func (s *source) Any() bool    { return len(s.policies) > 0 }
+func (s *source) Any() bool    { return len(s.policies)+len(s.cluster) > 0 }
 
-func (s *source) Warn(e *policy.PolicyError) { s.warned[e.Policy.Namespace] = true }
+func (s *source) Warn(e *policy.PolicyError) { s.warned[e.Policy.GetNamespace()] = true }
 
 func (s *source) Problems() []api.Problem { return nil }
 
@@ -80,7 +82,7 @@ func (s *source) Pods(_ context.Context, all []ipam.AttachmentRecord) (out []typ
 		name := types.NamespacedName{Namespace: "default", Name: a.Attachment.ContainerID}
 		out = append(out, name)
 		s.pods[a.Attachment.Network] = append(s.pods[a.Attachment.Network],
-			policy.Pod{Name: name, Labels: map[string]string{"app": name.Name}, Addresses: a.Addresses, Local: true})
+			policy.Pod{Name: name, Labels: map[string]string{"app": name.Name}, Addresses: a.Addresses})
 	}
 	return out, nil
 }
@@ -90,7 +92,8 @@ func (s *source) Input(network string, primary bool) (policy.Input, error) {
 	if !primary {
 		key += ", secondary"
 	}
-	return policy.Input{Network: network, Policies: s.policies[key], Pods: s.pods[network], Namespaces: map[string]map[string]string{"default": nil}}, nil
+	return policy.Input{Network: network, Policies: s.policies[key], ClusterPolicies: s.cluster, Pods: s.pods[network],
+		Namespaces: map[string]map[string]string{"default": nil}, Sets: policy.NewResolver(nil, nil)}, nil
 }
 
 // onlyFromWeb isolates app=db, which app=web can reach.
@@ -530,7 +533,9 @@ func TestMovedPod(t *testing.T) {
 		written            int
 	}{{true, false, 1}, {false, false, 0}, {true, true, 0}} {
 		pods, _ := b.Pods(t.Context(), attachments)
-		b.pods["lan"][0].Local, b.pods["lan"][0].HostNetwork = tt.local, tt.hostNetwork
+		if b.pods["lan"][0].HostNetwork = tt.hostNetwork; !tt.local {
+			b.pods["lan"] = b.pods["lan"][1:]
+		}
 		networks := group(attachments, []int{7}, pods)
 		for _, n := range networks {
 			n.input, _ = b.Input(n.name, n.primary)
@@ -637,7 +642,7 @@ func TestTooManyEntries(t *testing.T) {
 				rule.Ports = append(rule.Ports, networkingv1.NetworkPolicyPort{Port: new(intstr.FromInt(2*k + i + 1))})
 			}
 			n.pods[name] = []endpoint{{index: 1 + len(n.pods)}}
-			n.input.Pods = append(n.input.Pods, policy.Pod{Name: name, Labels: labels, Local: true})
+			n.input.Pods = append(n.input.Pods, policy.Pod{Name: name, Labels: labels})
 			n.input.Policies = append(n.input.Policies, &networkingv1.NetworkPolicy{ObjectMeta: metav1.ObjectMeta{Namespace: namespace, Name: name.Name},
 				Spec: networkingv1.NetworkPolicySpec{PodSelector: metav1.LabelSelector{MatchLabels: labels}, PolicyTypes: []networkingv1.PolicyType{"Egress"}, Egress: []networkingv1.NetworkPolicyEgressRule{rule}}})
 		}
@@ -645,9 +650,11 @@ func TestTooManyEntries(t *testing.T) {
 		for i := range tt.policies {
 			add("large", i, tt.peers, tt.ports)
 		}
+		var remote []policy.Pod
 		for i := range tt.pods {
-			n.input.Pods = append(n.input.Pods, policy.Pod{Name: types.NamespacedName{Namespace: "large"}, Addresses: []netip.Addr{netip.AddrFrom16([16]byte{0xfd, 13: byte(i >> 16), 14: byte(i >> 8), 15: byte(i)})}})
+			remote = append(remote, policy.Pod{Name: types.NamespacedName{Namespace: "large"}, Addresses: []netip.Addr{netip.AddrFrom16([16]byte{0xfd, 13: byte(i >> 16), 14: byte(i >> 8), 15: byte(i)})}})
 		}
+		n.input.Sets = policy.NewResolver(nil, remote)
 		tables, isolated, found := b.compile(map[string]*network{"lan": n})
 		if got := fmt.Sprint(found.problems(b.source, nil)); strings.Contains(got, "the containers that it selects have no connections") != tt.denied {
 			t.Errorf("%s: the problems are %s", tt.name, got)
@@ -721,8 +728,8 @@ func TestOwners(t *testing.T) {
 		networks := group(attachments, []int{7, index}, []types.NamespacedName{name("db"), name(holder)})
 		for _, n := range networks {
 			n.input = policy.Input{Policies: onlyFromWeb(), Pods: []policy.Pod{
-				{Name: name("db"), Labels: map[string]string{"app": "db"}, Local: true},
-				{Name: name("web"), Labels: map[string]string{"app": "web"}, Local: true, Addresses: []netip.Addr{addr}},
+				{Name: name("db"), Labels: map[string]string{"app": "db"}},
+				{Name: name("web"), Labels: map[string]string{"app": "web"}, Addresses: []netip.Addr{addr}},
 			}}
 			n.setAddresses()
 		}

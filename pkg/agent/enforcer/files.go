@@ -14,6 +14,7 @@ import (
 	corev1 "k8s.io/api/core/v1"
 	networkingv1 "k8s.io/api/networking/v1"
 	"k8s.io/apimachinery/pkg/types"
+	cnp "sigs.k8s.io/network-policy-api/apis/v1beta1"
 
 	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/ledger"
@@ -55,15 +56,15 @@ type FilesConfig struct {
 	Containerd func(context.Context) (containerd.Inventory, error)
 }
 
-// Files is the Source of a host without Kubernetes. It reads policies from files, which have manifests of the kinds NetworkPolicy and
-// MultiNetworkPolicy as Kubernetes has them. Containers take the place of pods. Those of runtimes other than containerd have no labels, and are
-// in namespace default.
+// Files is the Source of a host without Kubernetes. It reads policies from files, which have manifests of the kinds NetworkPolicy,
+// MultiNetworkPolicy and ClusterNetworkPolicy as Kubernetes has them. Containers take the place of pods. Those of runtimes other than
+// containerd have no labels, and are in namespace default.
 type Files struct {
 	FilesConfig
 	latest atomic.Pointer[contents]
 
 	// These are as they were when Pods was called.
-	policies   []*networkingv1.NetworkPolicy
+	policies   []policy.Object
 	namespaces map[string]map[string]string
 	pods       map[string]map[types.NamespacedName]policy.Pod // by network
 	// found has the problems that Pods has found.
@@ -138,7 +139,7 @@ func (s *Files) Pods(ctx context.Context, attachments []ipam.AttachmentRecord) (
 			s.pods[a.Attachment.Network] = network
 		}
 		pod := network[out[i]] // it may have several interfaces on a network
-		pod.Name, pod.Labels, pod.Local, pod.Addresses = out[i], c.Labels, true, append(pod.Addresses, a.Addresses...)
+		pod.Name, pod.Labels, pod.Addresses = out[i], c.Labels, append(pod.Addresses, a.Addresses...)
 		network[out[i]] = pod
 	}
 	s.reportUnused(attachments)
@@ -170,18 +171,20 @@ func (s *Files) byFullID(all []containerd.Container) (out map[string]containerd.
 
 // Input returns the policies of a network, and the containers on it, as they were when Pods was called.
 func (s *Files) Input(network string, _ bool) (policy.Input, error) {
-	in := policy.Input{Network: network, Namespaces: s.namespaces, Pods: slices.Collect(maps.Values(s.pods[network]))}
+	in := policy.Input{Network: network, Namespaces: s.namespaces, Pods: slices.Collect(maps.Values(s.pods[network])), PlainHost: true,
+		Sets: policy.NewResolver(nil, nil)} // selectors select containers of this host alone
 	for _, p := range s.policies {
-		if appliesTo(p, network) {
+		if names, ok := networksOf(p.GetAnnotations()); ok && !slices.Contains(names, network) {
+			continue
+		}
+		switch p := p.(type) {
+		case *networkingv1.NetworkPolicy:
 			in.Policies = append(in.Policies, p)
+		case *cnp.ClusterNetworkPolicy:
+			in.ClusterPolicies = append(in.ClusterPolicies, p)
 		}
 	}
 	return in, nil
-}
-
-func appliesTo(p *networkingv1.NetworkPolicy, network string) bool {
-	names, ok := networksOf(p.Annotations)
-	return !ok || slices.Contains(names, network)
 }
 
 // networksOf returns the networks that a policy names; ok is false if it applies to all. The networks of a host have no
@@ -207,14 +210,14 @@ func (s *Files) reportUnused(attachments []ipam.AttachmentRecord) {
 		networks[a.Attachment.Network] = true
 	}
 	for _, p := range s.policies {
-		if s.namespaces[p.Namespace] == nil {
-			s.found.Notice("PolicyNotApplied", fmt.Sprintf("policy %s/%s selects no container, because containerd has no namespace %[1]s", p.Namespace, p.Name),
+		if namespace := p.GetNamespace(); namespace != "" && s.namespaces[namespace] == nil {
+			s.found.Notice("PolicyNotApplied", fmt.Sprintf("policy %s selects no container, because containerd has no namespace %s", policy.NameOf(p), namespace),
 				"unless that is created later, correct metadata.namespace")
 		}
-		names, _ := networksOf(p.Annotations)
+		names, _ := networksOf(p.GetAnnotations())
 		for _, name := range names {
 			if !networks[name] {
-				s.found.Notice("PolicyNotApplied", fmt.Sprintf("policy %s/%s names network %s, which no container of this host is on", p.Namespace, p.Name, name),
+				s.found.Notice("PolicyNotApplied", fmt.Sprintf("policy %s names network %s, which no container of this host is on", policy.NameOf(p), name),
 					"unless they start later, correct the annotation "+policy.ForAnnotation+"; see: underlayctl attachment list")
 			}
 		}

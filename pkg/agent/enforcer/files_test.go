@@ -17,6 +17,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 	"github.com/google/go-cmp/cmp/cmpopts"
+	networkingv1 "k8s.io/api/networking/v1"
 	"k8s.io/apimachinery/pkg/types"
 
 	"github.com/underlay-cni/underlay/ipam"
@@ -77,14 +78,14 @@ func TestParse(t *testing.T) {
 		found, err := parse([]byte(tt.text))
 		var problems []string
 		for _, m := range found {
-			problem := ""
+			p, problem := m.policy.(*networkingv1.NetworkPolicy), ""
 			if m.problem != nil {
 				problem = m.problem.Error()
-				if s := m.policy.Spec; len(s.PolicyTypes) != 2 || len(s.Ingress)+len(s.Egress) > 0 {
+				if s := p.Spec; len(s.PolicyTypes) != 2 || len(s.Ingress)+len(s.Egress) > 0 {
 					t.Errorf("%s: the invalid policy is %+v, want one that allows nothing", tt.name, s)
 				}
 			}
-			if m.policy.Namespace != "default" || m.policy.Spec.PodSelector.MatchLabels["app"] != "db" {
+			if p.Namespace != "default" || p.Spec.PodSelector.MatchLabels["app"] != "db" {
 				t.Errorf("%s: the policy is %+v", tt.name, m.policy)
 			}
 			problems = append(problems, problem)
@@ -117,7 +118,7 @@ func (b *folderBed) write(name, text string) {
 // names returns the policies in force, with the number of their ingress rules.
 func (b *folderBed) names() (names []string) {
 	for _, p := range b.latest.Load().policies {
-		names = append(names, fmt.Sprintf("%s/%s %d", p.Namespace, p.Name, len(p.Spec.Ingress)))
+		names = append(names, fmt.Sprintf("%s %d", policy.NameOf(p), len(p.(*networkingv1.NetworkPolicy).Spec.Ingress)))
 	}
 	return names
 }
@@ -247,7 +248,7 @@ func TestInput(t *testing.T) {
 		in.Pods = slices.DeleteFunc(in.Pods, func(p policy.Pod) bool { return p.Name == x && p.Labels == nil })
 		var all []policy.Pod
 		if want.addresses != nil {
-			pod := policy.Pod{Name: c1, Labels: map[string]string{"app": "db"}, Local: true}
+			pod := policy.Pod{Name: c1, Labels: map[string]string{"app": "db"}}
 			for _, a := range want.addresses {
 				pod.Addresses = append(pod.Addresses, netip.MustParseAddr(a))
 			}

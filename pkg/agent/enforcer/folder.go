@@ -13,8 +13,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
-	networkingv1 "k8s.io/api/networking/v1"
 
+	"github.com/underlay-cni/underlay/pkg/agent/policy"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/fileutil"
 )
@@ -93,7 +93,7 @@ func (f *folder) follow(ctx context.Context, known string, changed func()) {
 
 // contents are the policies of a folder, and the problems of its files.
 type contents struct {
-	policies []*networkingv1.NetworkPolicy
+	policies []policy.Object
 	state.Status
 }
 
@@ -136,11 +136,11 @@ func (f *folder) read() (out contents) {
 		}
 		valid[name] = string(text)
 		for _, m := range found {
-			id, at := m.policy.Namespace+"/"+m.policy.Name, fmt.Sprintf("%s: document %d: ", path, m.document)
+			id, at := policy.NameOf(m.policy), fmt.Sprintf("%s: document %d: ", path, m.document)
 			if m.problem != nil {
 				out.Problem(invalid, at+m.problem.Error(), until+"the containers that policy "+id+" selects have no connections")
 			}
-			if direction := ignoredRules(m.policy.Spec); direction != "" {
+			if direction := ignoredRules(m.policy); direction != "" {
 				out.Problem(invalid, fmt.Sprintf("%sthe %s rules of policy %s have no effect", at, direction, id),
 					fmt.Sprintf("add %s to spec.policyTypes", direction))
 			}

@@ -18,6 +18,7 @@ import (
 	"k8s.io/apimachinery/pkg/util/validation/field"
 	yamlutil "k8s.io/apimachinery/pkg/util/yaml"
 	strictjson "sigs.k8s.io/json"
+	cnp "sigs.k8s.io/network-policy-api/apis/v1beta1"
 	"sigs.k8s.io/yaml"
 
 	"github.com/underlay-cni/underlay/pkg/agent/policy"
@@ -29,9 +30,15 @@ var policyKinds = []metav1.TypeMeta{
 	{APIVersion: "k8s.cni.cncf.io/v1beta1", Kind: "MultiNetworkPolicy"},
 }
 
+// clusterKinds are the versions of ClusterNetworkPolicy. They have the same specification.
+var clusterKinds = []metav1.TypeMeta{
+	{APIVersion: cnp.GroupName + "/v1beta1", Kind: policy.ClusterKind},
+	{APIVersion: cnp.GroupName + "/v1alpha2", Kind: policy.ClusterKind},
+}
+
 // manifest is a policy of a file.
 type manifest struct {
-	policy *networkingv1.NetworkPolicy
+	policy policy.Object
 	// document is the number of its document in the file, from 1.
 	document int
 	// problem is what is wrong with the policy, which allows nothing then.
@@ -90,6 +97,10 @@ func parseObject(text []byte, implied metav1.TypeMeta) (all []manifest, err erro
 	}
 	err = decode(text, "", &list)
 	kind, isList := strings.CutSuffix(list.Kind, "List")
+	if kind := cmp.Or(list.TypeMeta, implied); !isList && slices.Contains(clusterKinds, kind) {
+		p, err := parseClusterPolicy(text)
+		return []manifest{{policy: p}}, err
+	}
 	if !isList {
 		var m manifest
 		m.policy, m.problem, err = parsePolicy(text, implied)
@@ -120,14 +131,14 @@ func parsePolicy(text []byte, implied metav1.TypeMeta) (p *networkingv1.NetworkP
 		return nil, nil, err
 	}
 	if kind := cmp.Or(metav1.TypeMeta{APIVersion: head.APIVersion, Kind: head.Kind}, implied); !slices.Contains(policyKinds, kind) {
-		return nil, nil, fmt.Errorf("apiVersion is %q and kind %q, want %q and %q, or %q and %q", head.APIVersion, head.Kind,
-			policyKinds[0].APIVersion, policyKinds[0].Kind, policyKinds[1].APIVersion, policyKinds[1].Kind)
+		return nil, nil, fmt.Errorf("apiVersion is %q and kind %q, want %q and %q, or %q and %q, or %q and %q", head.APIVersion, head.Kind,
+			policyKinds[0].APIVersion, policyKinds[0].Kind, policyKinds[1].APIVersion, policyKinds[1].Kind, clusterKinds[0].APIVersion, clusterKinds[0].Kind)
 	}
 	if head.Metadata.Namespace == "" {
 		head.Metadata.Namespace = metav1.NamespaceDefault
 	}
-	if names, ok := networksOf(head.Metadata.Annotations); ok && (len(names) == 0 || slices.Contains(names, "")) {
-		return nil, nil, fmt.Errorf("metadata.annotations[%s]: names no network; without the annotation, the policy applies to all", policy.ForAnnotation)
+	if err := checkNetworks(head.Metadata); err != nil {
+		return nil, nil, err
 	}
 	var selector metav1.LabelSelector
 	raw, hasSelector := head.Spec["podSelector"]
@@ -153,6 +164,30 @@ func parsePolicy(text []byte, implied metav1.TypeMeta) (p *networkingv1.NetworkP
 	return &networkingv1.NetworkPolicy{ObjectMeta: head.Metadata, Spec: networkingv1.NetworkPolicySpec{
 		PodSelector: selector, PolicyTypes: []networkingv1.PolicyType{networkingv1.PolicyTypeIngress, networkingv1.PolicyTypeEgress},
 	}}, problem, nil
+}
+
+// parseClusterPolicy returns an error if the policy has unknown fields, or it is not clear which containers it selects. The compiler
+// reports rules that cannot be enforced.
+func parseClusterPolicy(text []byte) (*cnp.ClusterNetworkPolicy, error) {
+	p := new(cnp.ClusterNetworkPolicy)
+	if err := decode(text, "", p); err != nil {
+		return nil, err
+	}
+	errs := policy.ValidateSubject(p)
+	if p.Name == "" {
+		errs = append(errs, field.Required(field.NewPath("metadata", "name"), "it decides among equal priorities"))
+	}
+	if p.Namespace != "" {
+		errs = append(errs, field.Forbidden(field.NewPath("metadata", "namespace"), "spec.subject selects the namespaces"))
+	}
+	return p, cmp.Or[error](errs.ToAggregate(), checkNetworks(p.ObjectMeta))
+}
+
+func checkNetworks(m metav1.ObjectMeta) error {
+	if names, ok := networksOf(m.Annotations); ok && (len(names) == 0 || slices.Contains(names, "")) {
+		return fmt.Errorf("metadata.annotations[%s]: names no network; without the annotation, the policy applies to all", policy.ForAnnotation)
+	}
+	return nil
 }
 
 // decode decodes JSON without unknown fields. path is that of the text, with a dot at its end.
@@ -194,8 +229,12 @@ func validate(p *networkingv1.NetworkPolicy) error {
 }
 
 // ignoredRules returns the direction that has rules and is missing in policyTypes, and so stays open; "" if there is none.
-func ignoredRules(s networkingv1.NetworkPolicySpec) networkingv1.PolicyType {
-	switch {
+func ignoredRules(o policy.Object) networkingv1.PolicyType {
+	p, ok := o.(*networkingv1.NetworkPolicy)
+	if !ok {
+		return ""
+	}
+	switch s := p.Spec; {
 	case len(s.PolicyTypes) == 0:
 	case len(s.Ingress) > 0 && !slices.Contains(s.PolicyTypes, networkingv1.PolicyTypeIngress):
 		return networkingv1.PolicyTypeIngress

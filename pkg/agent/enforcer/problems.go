@@ -27,7 +27,7 @@ type findings struct {
 	unguarded map[policyOn][]types.NamespacedName
 }
 
-// policyOn is a policy, "namespace/name", on a network.
+// policyOn is a policy, as policy.NameOf has it, on a network.
 type policyOn struct{ policy, network string }
 
 // addUnguarded adds the pods of a network that policies would isolate if they had guard.
@@ -50,7 +50,7 @@ func (f *findings) addUnguarded(n *network, isolating map[types.NamespacedName]p
 func (f findings) problems(source Source, networks []datastore.Network) []api.Problem {
 	out := state.Status{Problems: slices.Clone(source.Problems())}
 	for _, e := range f.invalid {
-		out.Problem("InvalidPolicy", e.Error(), "until this is corrected, the containers that it selects have no connections")
+		out.Problem("InvalidPolicy", e.Error(), "until this is corrected, "+e.Effect("containers"))
 	}
 	for key, pods := range f.unguarded {
 		var names []string

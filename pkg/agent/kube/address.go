@@ -12,7 +12,7 @@ import (
 func (p *Policies) Unreported() []ipam.AttachmentRecord { return p.unreported }
 
 func (p *Policies) findUnreported(attachments []ipam.AttachmentRecord) (out []ipam.AttachmentRecord) {
-	if len(p.policies.GetStore().ListKeys()) == 0 {
+	if len(p.policies.GetStore().ListKeys())+len(p.cluster.list()) == 0 {
 		return nil
 	}
 	for _, a := range attachments {

@@ -58,7 +58,7 @@ func startInformers(ctx context.Context, changed func(), informers ...cache.Shar
 // NotifyChanges makes informers call changed after each change that matters.
 func NotifyChanges(changed func(), informers ...cache.SharedIndexInformer) error {
 	notify := cache.ResourceEventHandlerFuncs{AddFunc: func(any) { changed() }, DeleteFunc: func(any) { changed() }, UpdateFunc: func(old, updated any) {
-		if !samePolicyPod(old, updated) {
+		if !samePolicyPod(old, updated) && !samePolicyNode(old, updated) {
 			changed()
 		}
 	}}

@@ -19,7 +19,6 @@ import (
 	"k8s.io/apimachinery/pkg/runtime"
 	"k8s.io/apimachinery/pkg/runtime/schema"
 	"k8s.io/apimachinery/pkg/types"
-	"k8s.io/apimachinery/pkg/util/validation/field"
 	"k8s.io/client-go/tools/cache"
 
 	"github.com/underlay-cni/underlay/ipam"
@@ -37,6 +36,7 @@ type Policies struct {
 	client         *Client
 	pods, policies cache.SharedIndexInformer
 	multi          *OptionalInformer
+	cluster        clusterPolicies
 	// services and endpointSlices are nil unless WatchPolicies was asked for them.
 	services, endpointSlices cache.SharedIndexInformer
 	// invalid are policies whose authors get events.
@@ -98,6 +98,10 @@ func (c *Client) watchPolicies(ctx context.Context, changed func(), pods string)
 	if err := errors.Join(p.pods.SetTransform(toPolicyPod), p.policies.SetTransform(decodePolicy), p.multi.SetTransform(decodePolicy)); err != nil {
 		return nil, err
 	}
+	p.cluster.needsPeers = pods == ""
+	if err := p.cluster.watch(ctx, c, changed); err != nil {
+		return nil, err
+	}
 	go p.recordInvalid(ctx)
 	return p, startInformers(ctx, changed, p.pods, p.policies, p.multi)
 }
@@ -147,7 +151,7 @@ func samePolicyPod(old, updated any) bool {
 
 // Synced reports whether all objects were read.
 func (p *Policies) Synced() bool {
-	return p.pods.HasSynced() && p.client.Namespaces.HasSynced() && p.policies.HasSynced() && p.client.Definitions.isKnown() && p.multi.isKnown() &&
+	return p.cluster.synced() && p.pods.HasSynced() && p.client.Namespaces.HasSynced() && p.policies.HasSynced() && p.client.Definitions.isKnown() && p.multi.isKnown() &&
 		(p.services == nil || p.services.HasSynced() && p.endpointSlices.HasSynced())
 }
 
@@ -218,11 +222,11 @@ func (p *Policies) addRemote(pod *policyPod) {
 	}
 }
 
-// Input returns the policies of a network. If it has any, Input also returns its pods, and all pods of this node, because their addresses may
-// not be known yet. The primary network of pods has NetworkPolicies, others have MultiNetworkPolicies, whose peers may be on any network that the
+// Input returns the policies of a network. If it has any, Input also returns sets with its pods, and all pods of this node, because their addresses
+// may not be known yet. The primary network of pods has NetworkPolicies, others have MultiNetworkPolicies, whose peers may be on any network that the
 // policy names: several networks may be on one VLAN.
 func (p *Policies) Input(network string, primary bool) (in policy.Input, err error) {
-	in = policy.Input{Network: network, Namespaces: make(map[string]map[string]string), PeerNetworks: make(map[*networkingv1.NetworkPolicy][]string)}
+	in = policy.Input{Network: network, Namespaces: make(map[string]map[string]string), PeerNetworks: make(map[policy.Object][]string)}
 	for _, o := range p.client.Namespaces.GetStore().List() {
 		n := o.(metav1.Object)
 		in.Namespaces[n.GetName()] = n.GetLabels()
@@ -247,7 +251,8 @@ func (p *Policies) Input(network string, primary bool) (in policy.Input, err err
 		}
 		in.Policies = append(in.Policies, n.NetworkPolicy)
 	}
-	if len(in.Policies) == 0 {
+	p.addClusterPolicies(&in, primary, networks)
+	if !in.HasPolicies() {
 		return in, nil
 	}
 	pods := p.running
@@ -262,15 +267,22 @@ func (p *Policies) Input(network string, primary bool) (in policy.Input, err err
 			}
 		}
 	}
+	var remote []policy.Pod
 	for _, pod := range pods {
 		to := policy.Pod{Name: types.NamespacedName{Namespace: pod.Namespace, Name: pod.Name}, Labels: pod.Labels, Ports: pod.ports,
-			Local: pod.node == p.client.Node, HostNetwork: pod.hostNetwork, Addresses: p.primaryAddresses(pod)}
+			HostNetwork: pod.hostNetwork, Addresses: p.primaryAddresses(pod)}
 		if !primary {
 			to.SecondaryAddresses = p.addressesOn(pod, networks)
 			to.Addresses = to.SecondaryAddresses[network]
 		}
-		in.Pods = append(in.Pods, to)
+		if pod.node == p.client.Node {
+			in.Pods = append(in.Pods, to)
+		} else {
+			remote = append(remote, to)
+		}
 	}
+	sets := policy.NewResolver(in.Namespaces, remote)
+	sets.Nodes, in.Sets = p.cluster.listNodes(), sets
 	if primary && p.services != nil { // pods reach Services by their primary network
 		in.Services = servicesOf(p.services.GetStore().List(), p.endpointSlices.GetStore().List(), p.client.Node)
 	}
@@ -304,7 +316,7 @@ func decodePolicy(o any) (any, error) {
 			n.Spec.PodSelector = metav1.LabelSelector{}
 		}
 	}
-	return &decodedPolicy{n, &policy.PolicyError{Policy: n, Fields: field.ErrorList{field.Invalid(field.NewPath("spec"), field.OmitValueType{}, err.Error())}}}, nil
+	return &decodedPolicy{n, policy.SpecError(n, err.Error())}, nil
 }
 
 // addressesOn returns the addresses of a pod by network. An admission policy of the Helm chart protects the annotation that has them.
@@ -388,13 +400,14 @@ func (p *Policies) recordInvalid(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		case e := <-p.invalid:
-			p.client.Warn(ctx, referenceToPolicy(e.Policy), "InvalidPolicy", "The pods that it selects have no connections: "+e.Error())
+			p.client.Warn(ctx, referenceToPolicy(e.Policy), "InvalidPolicy", "Until this is corrected, "+e.Effect("pods")+": "+e.Error())
 		case u := <-p.unused:
 			p.client.Warn(ctx, referenceToPolicy(u.policy), "PolicyNotApplied", u.note)
 		}
 	}
 }
 
-func referenceToPolicy(n *networkingv1.NetworkPolicy) Reference {
-	return Reference{APIVersion: n.APIVersion, Kind: n.Kind, Namespace: n.Namespace, Name: n.Name, UID: n.UID}
+func referenceToPolicy(n policy.Object) Reference {
+	version, kind := n.GetObjectKind().GroupVersionKind().ToAPIVersionAndKind()
+	return Reference{APIVersion: version, Kind: kind, Namespace: n.GetNamespace(), Name: n.GetName(), UID: n.GetUID()}
 }

@@ -61,7 +61,9 @@ func TestInput(t *testing.T) {
 	for _, pod := range in.Pods {
 		got[pod.Name.Name] += 1 + len(pod.Addresses)
 	}
-	if diff := cmp.Diff(map[string]int{"n10": 3, "n20": 3, "n11": 1, "n12": 1}, got); diff != "" {
+	remote, _ := in.Sets.Members(&policy.Set{Networks: []string{"dmz"}})
+	got["remote"] = len(remote)
+	if diff := cmp.Diff(map[string]int{"n10": 3, "n11": 1, "n12": 1, "remote": 2}, got); diff != "" {
 		t.Errorf("pods, with 1 + the number of addresses (-want +got):\n%s", diff)
 	}
 
@@ -81,7 +83,9 @@ func TestInput(t *testing.T) {
 	for _, pod := range in.Pods {
 		got[pod.Name.Name] += 1 + len(pod.Addresses) + len(pod.SecondaryAddresses["dmz"])
 	}
-	if diff := cmp.Diff(map[string]int{"n10": 3, "n20": 3, "n11": 2, "n21": 2, "n12": 1}, got); diff != "" {
+	remote, _ = in.Sets.Members(&policy.Set{Networks: []string{"dmz"}})
+	got["remote"] = len(remote)
+	if diff := cmp.Diff(map[string]int{"n10": 3, "n11": 2, "n12": 1, "remote": 3}, got); diff != "" {
 		t.Errorf("pods of two networks, with 1 + the number of addresses (-want +got):\n%s", diff)
 	}
 

@@ -2,9 +2,10 @@ package kube
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 
-	networkingv1 "k8s.io/api/networking/v1"
+	"k8s.io/client-go/tools/cache"
 
 	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/client"
@@ -14,7 +15,7 @@ import (
 
 // unusedPolicy is a valid policy that does not apply to a network that it names, or that names none.
 type unusedPolicy struct {
-	policy *networkingv1.NetworkPolicy
+	policy policy.Object
 	note   string
 }
 
@@ -31,13 +32,14 @@ func (p *Policies) reportUnused(attachments []ipam.AttachmentRecord) {
 		}
 	}
 	p.problems = nil
-	report := func(n *decodedPolicy, what, fix string) {
-		if !namespaces[n.Namespace] {
+	report := func(n policy.Object, what, fix string) {
+		if n.GetNamespace() != "" && !namespaces[n.GetNamespace()] {
 			return
 		}
-		p.problems = append(p.problems, api.Problem{Name: "PolicyNotApplied", Message: fmt.Sprintf("%s %s/%s %s", n.Kind, n.Namespace, n.Name, what), Fix: fix})
+		p.problems = append(p.problems, api.Problem{Name: "PolicyNotApplied", Fix: fix,
+			Message: fmt.Sprintf("%s %s %s", referenceToPolicy(n).Kind, cache.MetaObjectToName(n), what)})
 		select {
-		case p.unused <- unusedPolicy{n.NetworkPolicy, "It " + what + "; " + fix}:
+		case p.unused <- unusedPolicy{n, "It " + what + "; " + fix}:
 		default: // the next sync reports it
 		}
 	}
@@ -48,12 +50,24 @@ func (p *Policies) reportUnused(attachments []ipam.AttachmentRecord) {
 				"for other networks, write a MultiNetworkPolicy")
 		}
 	}
+	var secondary []policy.Object
 	for _, o := range p.multi.GetStore().List() {
-		n := o.(*decodedPolicy)
-		definitions, _ := policy.For(n.Annotations)
+		secondary = append(secondary, o.(*decodedPolicy))
+	}
+	for _, n := range p.cluster.list() {
+		if _, ok := policy.For(n.Annotations); ok {
+			secondary = append(secondary, n)
+		}
+	}
+	if p.cluster.policies.isMissing() {
+		p.problems = append(p.problems, api.Problem{Name: "PolicyNotApplied", Fix: "install a CRD that serves one of them",
+			Message: "no ClusterNetworkPolicy applies, because the API server has neither version v1beta1 nor v1alpha2 of them"})
+	}
+	for _, n := range secondary {
+		definitions, _ := policy.For(n.GetAnnotations())
 		var missing []string
 		for _, name := range definitions {
-			if !p.isNetwork(name, n.Namespace, attached) {
+			if !p.isNetwork(name, n.GetNamespace(), attached) {
 				missing = append(missing, name)
 			}
 		}
@@ -70,6 +84,10 @@ func (p *Policies) reportUnused(attachments []ipam.AttachmentRecord) {
 // isNetwork reports whether a NetworkAttachmentDefinition exists, or pods are on a secondary network of its name. attached
 // are the secondary networks of this node.
 func (p *Policies) isNetwork(definition, namespace string, attached map[string]bool) bool {
+	if namespace == "" && !strings.Contains(definition, "/") { // a ClusterNetworkPolicy names the network itself
+		return attached[definition] || len(p.remote[definition]) > 0 ||
+			slices.ContainsFunc(p.client.Definitions.GetStore().ListKeys(), func(key string) bool { return p.namesOf(key, "")[definition] })
+	}
 	for name := range p.namesOf(definition, namespace) {
 		if attached[name] || len(p.remote[name]) > 0 {
 			return true

@@ -14,6 +14,7 @@ import (
 	"k8s.io/apimachinery/pkg/types"
 	"k8s.io/apimachinery/pkg/util/intstr"
 	"pgregory.net/rapid"
+	cnp "sigs.k8s.io/network-policy-api/apis/v1beta1"
 
 	"github.com/underlay-cni/underlay/pkg/guard"
 )
@@ -36,7 +37,6 @@ var (
 			Ports: rapid.SliceOfN(rapid.Custom(func(t *rapid.T) corev1.ContainerPort {
 				return corev1.ContainerPort{Name: portNames.Draw(t, "name"), Protocol: protocolNames.Draw(t, "protocol"), ContainerPort: portValues.Draw(t, "port")}
 			}), 0, 3).Draw(t, "ports"),
-			Local:       rapid.Bool().Draw(t, "local"),
 			HostNetwork: rapid.IntRange(0, 9).Draw(t, "host network") == 0,
 		}
 	})
@@ -139,13 +139,106 @@ var (
 		for _, name := range []string{"red", "green", "blue"} {
 			in.Namespaces[name] = labelSets.Draw(t, name)
 		}
+		var remote []Pod
 		for i, pod := range rapid.SliceOfN(anyPod, 6, 12).Draw(t, "pods") {
-			in.Pods = append(in.Pods, numbered(pod, i))
+			if rapid.Bool().Draw(t, "local") {
+				in.Pods = append(in.Pods, numbered(pod, i))
+			} else {
+				remote = append(remote, numbered(pod, i))
+			}
 		}
 		in.Services = anyServices.Draw(t, "services")
+		return withRemote(in, remote)
+	})
+
+	anyPods = rapid.Custom(func(t *rapid.T) (p cnp.ClusterNetworkPolicyIngressPeer) {
+		if rapid.Bool().Draw(t, "whole namespaces") {
+			p.Namespaces = anySelector.Draw(t, "namespaces")
+		} else {
+			p.Pods = &cnp.NamespacedPod{NamespaceSelector: *anySelector.Draw(t, "namespaces"), PodSelector: *anySelector.Draw(t, "pods")}
+		}
+		return p
+	})
+
+	anyDestination = rapid.Custom(func(t *rapid.T) (p cnp.ClusterNetworkPolicyEgressPeer) {
+		switch kind := rapid.IntRange(0, 20).Draw(t, "peer"); {
+		case kind == 13:
+			p.DomainNames = []cnp.DomainName{"example.com"}
+		case kind == 14: // of a later version of the API
+		case kind%5 == 4:
+			p.Nodes = anySelector.Draw(t, "nodes")
+		case kind%5 == 1 || kind%5 == 3:
+			for _, cidr := range rapid.SliceOfN(cidrs, 1, 2).Draw(t, "networks") {
+				p.Networks = append(p.Networks, cnp.CIDR(cidr))
+			}
+		default:
+			pods := anyPods.Draw(t, "pods")
+			p.Namespaces, p.Pods = pods.Namespaces, pods.Pods
+		}
+		return p
+	})
+
+	anyProtocol = rapid.Custom(func(t *rapid.T) (p cnp.ClusterNetworkPolicyProtocol) {
+		first, last := portValues.Draw(t, "first"), portValues.Draw(t, "last")
+		port := &cnp.Port{Number: first}
+		if first < last {
+			port = &cnp.Port{Range: &cnp.PortRange{Start: first, End: last}}
+		}
+		switch rapid.IntRange(0, 6).Draw(t, "protocol") {
+		case 1, 4:
+			p.UDP = &cnp.ClusterNetworkPolicyProtocolUDP{DestinationPort: port}
+		case 3:
+			p.SCTP = &cnp.ClusterNetworkPolicyProtocolSCTP{DestinationPort: port}
+		case 5:
+			p.DestinationNamedPort = portNames.Draw(t, "name")
+		default:
+			p.TCP = &cnp.ClusterNetworkPolicyProtocolTCP{DestinationPort: port}
+		}
+		return p
+	})
+
+	anyClusterPolicy = rapid.Custom(func(t *rapid.T) *cnp.ClusterNetworkPolicy {
+		actions, protocols := rapid.SampledFrom([]cnp.ClusterNetworkPolicyRuleAction{"Deny", "Pass", "Accept"}), rapid.SliceOfN(anyProtocol, 0, 2)
+		p := &cnp.ClusterNetworkPolicy{ObjectMeta: metav1.ObjectMeta{Name: fmt.Sprint(rapid.Uint32().Draw(t, "name"))}}
+		p.Spec.Tier = rapid.SampledFrom([]cnp.Tier{cnp.AdminTier, cnp.BaselineTier}).Draw(t, "tier")
+		p.Spec.Priority = rapid.Int32Range(0, 3).Draw(t, "priority")
+		if p.Spec.Subject.Namespaces = new(metav1.LabelSelector); rapid.Bool().Draw(t, "some pods") {
+			p.Spec.Subject = cnp.ClusterNetworkPolicySubject(anyPods.Draw(t, "subject"))
+		}
+		p.Spec.Ingress = rapid.SliceOfN(rapid.Custom(func(t *rapid.T) cnp.ClusterNetworkPolicyIngressRule {
+			return cnp.ClusterNetworkPolicyIngressRule{Action: actions.Draw(t, "action"), From: rapid.SliceOfN(anyPods, 1, 2).Draw(t, "from"),
+				Protocols: protocols.Draw(t, "protocols")}
+		}), 0, 3).Draw(t, "ingress")
+		p.Spec.Egress = rapid.SliceOfN(rapid.Custom(func(t *rapid.T) cnp.ClusterNetworkPolicyEgressRule {
+			return cnp.ClusterNetworkPolicyEgressRule{Action: actions.Draw(t, "action"), To: rapid.SliceOfN(anyDestination, 1, 2).Draw(t, "to"),
+				Protocols: protocols.Draw(t, "protocols")}
+		}), 0, 3).Draw(t, "egress")
+		return p
+	})
+
+	anyClusterPolicies = rapid.SliceOfNDistinct(anyClusterPolicy, 1, 5, (*cnp.ClusterNetworkPolicy).GetName)
+
+	// anyTiers also has ClusterNetworkPolicies. Now and then, its sets are not known.
+	anyTiers = rapid.Custom(func(t *rapid.T) Input {
+		in := anyInput.Draw(t, "input")
+		in.ClusterPolicies = anyClusterPolicies.Draw(t, "tiers")
+		if rapid.IntRange(0, 5).Draw(t, "sets") == 3 {
+			in.Sets = nil
+		}
 		return in
 	})
+
+	anyInputOrTiers = rapid.OneOf(anyInput, anyTiers)
 )
+
+// withRemote sets the pods of other nodes, and two nodes.
+func withRemote(in Input, pods []Pod) Input {
+	sets := NewResolver(in.Namespaces, pods)
+	sets.Nodes = []Node{{Labels: map[string]string{"app": "a"}, Addresses: []netip.Addr{netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("fd00::1")}},
+		{Addresses: []netip.Addr{netip.MustParseAddr("10.9.0.1")}}}
+	in.Sets = sets
+	return in
+}
 
 // numbered gives a pod a name and addresses of its own.
 func numbered(pod Pod, i int) Pod {
@@ -158,7 +251,7 @@ func numbered(pod Pod, i int) Pod {
 func flows(in Input, visit func(flow)) {
 	remotes := []netip.Addr{netip.MustParseAddr("10.0.0.7"), netip.MustParseAddr("10.9.0.1"), netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("203.0.113.1"),
 		netip.MustParseAddr("2001:db8::7"), netip.MustParseAddr("2001:db8:1::1"), netip.MustParseAddr("fd00::1")}
-	for _, pod := range in.Pods {
+	for _, pod := range slices.Concat(in.Pods, remotePods(in)) {
 		remotes = append(remotes, pod.Addresses...)
 	}
 	for _, service := range in.Services {
@@ -170,9 +263,6 @@ func flows(in Input, visit func(flow)) {
 // flowsWith calls visit for flows between each local pod and some addresses.
 func flowsWith(in Input, remotes []netip.Addr, visit func(flow)) {
 	for i := range in.Pods {
-		if !in.Pods[i].Local {
-			continue
-		}
 		for _, remote := range remotes {
 			for _, egress := range []bool{false, true} {
 				visit(flow{&in.Pods[i], egress, remote, icmp, 0})
@@ -217,17 +307,49 @@ func TestGenerated(t *testing.T) {
 	}
 }
 
+// TestGeneratedTiers: the same holds for 1,000 sets of ClusterNetworkPolicies and NetworkPolicies.
+func TestGeneratedTiers(t *testing.T) {
+	t.Parallel()
+	decided := make(map[string]int)
+	for sets := 0; sets < 1000 && !t.Failed(); {
+		rapid.Check(t, func(t *rapid.T) {
+			in := anyTiers.Draw(t, "input")
+			out, _ := new(Compiler).Compile(in)
+			got, want, n := newTables(out), specification{in}, rapid.IntRange(0, 2).Draw(t, "third of the flows")
+			flows(in, func(f flow) {
+				if n++; n%3 != 0 {
+					return
+				}
+				allowed, by := want.decide(f)
+				if f.egress && slices.ContainsFunc(in.Services, func(s Service) bool { return slices.Contains(s.Addresses, f.remote) }) {
+					allowed, by = want.allows(f), "Service"
+				}
+				if decided[by+map[bool]string{true: " allows", false: " denies"}[allowed]]++; got.allows(f) != allowed {
+					t.Fatalf("%s %s, egress %t, %s %d: allowed is %t, want %t by %s", f.pod.Name, f.remote, f.egress, f.protocol, f.port, !allowed, allowed, by)
+				}
+			})
+			sets++
+		})
+	}
+	for _, by := range []string{"Admin", "NetworkPolicy", "Baseline", "Pass, then NetworkPolicy", "Pass, then Baseline", "Service"} {
+		if decided[by+" allows"] < 100 || decided[by+" denies"] < 100 {
+			t.Fatalf("the generated policies test too little of %s: %v", by, decided)
+		}
+	}
+	t.Log(decided)
+}
+
 // TestUnselected: with the identities of Unselected, the tables decide about the addresses of a local pod as the
 // specification does without this pod.
 func TestUnselected(t *testing.T) {
 	t.Parallel()
 	lost, kept := 0, 0
 	rapid.Check(t, func(t *rapid.T) {
-		in := anyInput.Draw(t, "input")
+		in := anyInputOrTiers.Draw(t, "input")
 		out, _ := new(Compiler).Compile(in)
 		before, entries := newTables(out), 0
 		for i, pod := range in.Pods {
-			if !pod.Local || pod.HostNetwork {
+			if pod.HostNetwork {
 				continue
 			}
 			after, rest := out, in
@@ -264,10 +386,11 @@ func TestUnselected(t *testing.T) {
 func TestNumbers(t *testing.T) {
 	t.Parallel()
 	rapid.Check(t, func(t *rapid.T) {
-		in := anyInput.Draw(t, "input")
+		in := anyInputOrTiers.Draw(t, "input")
+		in = withRemote(in, remotePods(in))
 		var c Compiler
 		last, _ := c.Compile(in)
-		next := len(in.Pods)
+		next := 12
 		compile := func() Output {
 			out, _ := c.Compile(in)
 			if diff := cmp.Diff(last.common(out), out.common(last)); diff != "" {
@@ -278,6 +401,10 @@ func TestNumbers(t *testing.T) {
 		t.Repeat(map[string]func(*rapid.T){
 			"policies": func(t *rapid.T) {
 				in.Policies = append(rapid.Permutation(in.Policies).Draw(t, "kept")[len(in.Policies)/2:], rapid.SliceOfN(anyPolicy, 0, 2).Draw(t, "new")...)
+				last = compile()
+			},
+			"tiers": func(t *rapid.T) {
+				in.ClusterPolicies = anyClusterPolicies.Draw(t, "tiers")
 				last = compile()
 			},
 			"namespace": func(t *rapid.T) {
@@ -295,8 +422,7 @@ func TestNumbers(t *testing.T) {
 			"pod of another node": func(t *rapid.T) {
 				pod := numbered(anyPod.Draw(t, "pod"), next)
 				next++
-				pod.Local = false
-				in.Pods = append(in.Pods, pod)
+				in = withRemote(in, append(remotePods(in), pod))
 				out := compile()
 				if diff := cmp.Diff(last.Endpoints, out.Endpoints); diff != "" {
 					t.Fatalf("a pod of another node changed endpoints (-last +now):\n%s", diff)
@@ -314,13 +440,13 @@ func TestNumbers(t *testing.T) {
 				last = out
 			},
 			"local pod": func(t *rapid.T) {
-				i := rapid.IntRange(0, len(in.Pods)-1).Draw(t, "index")
-				changed := anyPod.Draw(t, "pod")
-				in.Pods[i].Labels, in.Pods[i].Ports, in.Pods[i].Local = changed.Labels, changed.Ports, changed.Local
+				in.Pods = append(in.Pods[rapid.IntRange(0, min(2, len(in.Pods))).Draw(t, "ended"):], numbered(anyPod.Draw(t, "pod"), next))
+				next++
 				last = compile()
 			},
 			"other order, other agent": func(t *rapid.T) {
 				in.Policies, in.Pods = rapid.Permutation(in.Policies).Draw(t, "policies"), rapid.Permutation(in.Pods).Draw(t, "pods")
+				in.ClusterPolicies = rapid.Permutation(in.ClusterPolicies).Draw(t, "tiers")
 				in.Services = rapid.Permutation(in.Services).Draw(t, "services")
 				if diff := cmp.Diff(last, compile(), cmpPrefix); diff != "" {
 					t.Fatalf("the same input has another output (-last +now):\n%s", diff)
@@ -338,10 +464,12 @@ func TestNumbers(t *testing.T) {
 func TestUpdate(t *testing.T) {
 	t.Parallel()
 	rapid.Check(t, func(t *rapid.T) {
-		in := anyInput.Draw(t, "input")
+		in := anyInputOrTiers.Draw(t, "input")
 		var c Compiler
 		before, _ := c.Compile(in)
-		switch rapid.IntRange(0, 2).Draw(t, "change") {
+		switch rapid.IntRange(0, 3).Draw(t, "change") {
+		case 2:
+			in.ClusterPolicies = anyClusterPolicies.Draw(t, "new tiers")
 		case 0:
 			in.Policies = append(in.Policies[len(in.Policies)/2:], rapid.SliceOfN(anyPolicy, 0, 3).Draw(t, "new policies")...)
 		case 1:
@@ -349,12 +477,11 @@ func TestUpdate(t *testing.T) {
 				in.Services[i].Ports = anyServicePorts.Draw(t, "new ports")
 			}
 		default:
-			in.Pods = slices.Clone(in.Pods)
-			for i := range in.Pods {
-				if !in.Pods[i].Local {
-					in.Pods[i].Labels = labelSets.Draw(t, "new labels")
-				}
+			remote := slices.Clone(remotePods(in))
+			for i := range remote {
+				remote[i].Labels = labelSets.Draw(t, "new labels")
 			}
+			in = withRemote(in, remote)
 		}
 		after, _ := c.Compile(in)
 
@@ -373,6 +500,18 @@ func TestUpdate(t *testing.T) {
 		half := rapid.IntRange(0, 1).Draw(t, "half of the prefixes that is changed first")
 		some := func(p netip.Prefix) bool { return (int(p.Addr().As16()[15])+p.Bits()/8)%2 == half }
 		maps.Copy(now.Rules, after.Rules)
+		suspended := make(map[types.NamespacedName]Endpoint)
+		for pod, e := range before.Endpoints {
+			if before.denies(pod) && e != after.Endpoints[pod] {
+				suspended[pod] = Endpoint{Ingress: e.Ingress, Egress: e.Egress}
+			}
+		}
+		for pod, e := range after.Endpoints {
+			if old := before.Endpoints[pod]; after.denies(pod) && e != old {
+				suspended[pod] = Endpoint{Ingress: old.Ingress, Egress: old.Egress}
+			}
+		}
+		maps.Copy(now.Endpoints, suspended)
 		for p, identity := range after.Identities {
 			if some(p) {
 				now.Identities[p] = identity
@@ -381,15 +520,26 @@ func TestUpdate(t *testing.T) {
 		check("writes identities")
 		maps.Copy(now.Identities, after.Identities)
 		check("writes endpoints")
-		now.Endpoints = after.Endpoints
+		now.Endpoints = maps.Clone(after.Endpoints)
+		maps.Copy(now.Endpoints, suspended)
 		maps.DeleteFunc(now.Identities, func(p netip.Prefix, _ uint32) bool {
 			_, ok := after.Identities[p]
 			return !ok && some(p)
 		})
 		check("deletes identities")
-		now.Identities = after.Identities
+		now.Identities, now.Endpoints = after.Identities, after.Endpoints
 		check("deletes rules")
 	})
+}
+
+// denies reports whether a pod has a rule that denies.
+func (out Output) denies(pod types.NamespacedName) bool {
+	for r := range out.Rules {
+		if r.Deny && r.Policy == out.Endpoints[pod].Policy {
+			return true
+		}
+	}
+	return false
 }
 
 var cmpPrefix = cmp.Comparer(func(a, b netip.Prefix) bool { return a == b })

@@ -14,6 +14,10 @@ type member struct {
 	port uint16
 }
 
+func (m member) compare(other member) int {
+	return cmp.Or(cmp.Compare(m.peer, other.peer), cmp.Compare(m.port, other.port))
+}
+
 // holder is an identity that a peer contains. If the peer has a named port, port is its number there.
 type holder struct {
 	identity uint32
@@ -39,38 +43,44 @@ func (t trie) at(p netip.Prefix) *change {
 	return c
 }
 
-// place adds the prefixes of a peer.
-func (t trie) place(p *peer, pods *podIndex, sources map[netip.Addr][]netip.Addr) {
+// place adds the prefixes of a peer. sets has the members of each set, and local the addresses of local pods.
+func (t trie) place(p *peer, sets map[string][]Member, local map[netip.Addr]bool, sources map[netip.Addr][]netip.Addr) {
 	index := uint32(p.index)
-	if !p.dependsOnPods() {
-		begin := t.at(p.cidr)
-		begin.enter = append(begin.enter, member{peer: index})
+	enter := func(prefix netip.Prefix, port uint16) {
+		c := t.at(prefix)
+		c.enter = append(c.enter, member{index, port})
+	}
+	leave := func(prefix netip.Prefix) {
+		c := t.at(prefix)
+		c.leave = append(c.leave, index)
+	}
+	switch {
+	case p.set != nil:
+		for _, m := range sets[p.set.Name] {
+			if !p.cidr.IsValid() || p.contains(m.Addr) {
+				enter(hostPrefix(m.Addr), m.Port)
+			}
+		}
+	case p.isRemote():
+		enter(netip.PrefixFrom(netip.IPv4Unspecified(), 0), 0)
+		enter(netip.PrefixFrom(netip.IPv6Unspecified(), 0), 0)
+		for addr := range local {
+			leave(hostPrefix(addr))
+		}
+	default:
+		enter(p.cidr, 0)
 		for _, e := range p.except {
-			end := t.at(e)
-			end.leave = append(end.leave, index)
+			leave(e)
 		}
 		for source, node := range sources {
 			if slices.ContainsFunc(node, func(a netip.Addr) bool { return a.Is4() == source.Is4() && p.contains(a) }) {
-				c := t.at(netip.PrefixFrom(source, source.BitLen()))
-				c.enter = append(c.enter, member{peer: index})
-			}
-		}
-		return
-	}
-	for i := range pods.ofPeer(p) {
-		pod := &pods.pods[i]
-		ports := []uint16{0}
-		if p.portName != "" {
-			ports = portNumbers(pod, p.portName, p.protocol)
-		}
-		for addr := range p.addresses(pod) {
-			for _, port := range ports {
-				c := t.at(netip.PrefixFrom(addr, addr.BitLen()))
-				c.enter = append(c.enter, member{index, port})
+				enter(hostPrefix(source), 0)
 			}
 		}
 	}
 }
+
+func hostPrefix(addr netip.Addr) netip.Prefix { return netip.PrefixFrom(addr, addr.BitLen()) }
 
 // members returns the prefixes, and the peers that contain each. Both are sorted.
 func (t trie) members() ([]netip.Prefix, map[netip.Prefix][]member) {
@@ -94,7 +104,7 @@ func (t trie) members() ([]netip.Prefix, map[netip.Prefix][]member) {
 				set = append(set, m)
 			}
 		}
-		slices.SortFunc(set, func(a, b member) int { return cmp.Or(cmp.Compare(a.peer, b.peer), cmp.Compare(a.port, b.port)) })
+		slices.SortFunc(set, member.compare)
 		sets[p] = slices.Compact(set)
 		if len(lengths) == 0 || lengths[len(lengths)-1] != p.Bits() {
 			lengths = append(lengths, p.Bits())
@@ -157,24 +167,21 @@ func (ids *identities) ofPrefixes(prefixes []netip.Prefix, members map[netip.Pre
 	return out
 }
 
-// ofUnselected returns Output.Unselected.
-func (ids *identities) ofUnselected(members map[netip.Prefix][]member, pods *podIndex) map[netip.Addr]uint32 {
+// ofUnselected returns Output.Unselected. local are the addresses of local pods.
+func (ids *identities) ofUnselected(members map[netip.Prefix][]member, local map[netip.Addr]bool) map[netip.Addr]uint32 {
 	out := make(map[netip.Addr]uint32)
-	dependsOnPods := func(m member) bool { return ids.peers[m.peer].dependsOnPods() }
-	for _, pod := range pods.pods {
-		if !pod.Local {
+	remote := slices.IndexFunc(ids.peers, (*peer).isRemote)
+	for _, addr := range slices.SortedFunc(maps.Keys(local), netip.Addr.Compare) {
+		set, ok := members[hostPrefix(addr)]
+		if !ok {
 			continue
 		}
-		addrs := slices.Clone(pod.Addresses)
-		for _, secondary := range pod.SecondaryAddresses {
-			addrs = append(addrs, secondary...)
+		set = slices.DeleteFunc(slices.Clone(set), func(m member) bool { return ids.peers[m.peer].set != nil })
+		if remote >= 0 {
+			set = append(set, member{peer: uint32(remote)})
+			slices.SortFunc(set, member.compare)
 		}
-		for _, addr := range addrs {
-			addr = addr.Unmap()
-			if set, ok := members[netip.PrefixFrom(addr, addr.BitLen())]; ok {
-				out[addr] = ids.of(slices.DeleteFunc(slices.Clone(set), dependsOnPods))
-			}
-		}
+		out[addr] = ids.of(set)
 	}
 	return out
 }

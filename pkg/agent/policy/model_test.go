@@ -11,6 +11,7 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/util/intstr"
 	utilnet "k8s.io/utils/net"
+	cnp "sigs.k8s.io/network-policy-api/apis/v1beta1"
 )
 
 // flow is a new flow of a local pod, as that pod's end of the network sees it.
@@ -30,7 +31,7 @@ var ipProtocols = map[corev1.Protocol]uint8{icmp: 1, corev1.ProtocolTCP: 6, core
 // tables are lookup tables as the eBPF program has them: two tries with binary keys, and a hash table.
 type tables struct {
 	identities lpm[uint32]
-	rules      lpm[bool]
+	rules      lpm[int] // 1 allows, -1 denies
 	out        Output
 }
 
@@ -89,7 +90,12 @@ func newTables(out Output) *tables {
 		if r.Protocol != 0 {
 			bits = 80 + int(r.PortBits)
 		}
-		t.rules.add(ruleKey(r.Policy, r.Identity, r.Egress, r.Protocol, r.Port), bits, true)
+		opposite := r
+		opposite.Deny = !r.Deny
+		if _, both := out.Rules[opposite]; both {
+			panic("a key of the map has two verdicts")
+		}
+		t.rules.add(ruleKey(r.Policy, r.Identity, r.Egress, r.Protocol, r.Port), bits, map[bool]int{false: 1, true: -1}[r.Deny])
 	}
 	return t
 }
@@ -104,21 +110,18 @@ func (t *tables) allows(f flow) bool {
 	if f.protocol == icmp && f.remote.Is6() {
 		protocol = 58
 	}
-	matches := func(identity uint32) bool {
+	verdict := func(identity uint32) int {
 		return t.rules.longest(ruleKey(e.Policy, identity, f.egress, protocol, uint16(f.port)))
 	}
 	addr := f.remote.As16()
-	return matches(0) || matches(t.identities.longest(addr[:]))
+	return cmp.Or(verdict(t.identities.longest(addr[:])), verdict(0)) == 1
 }
 
-// specification decides about flows as the reference of NetworkPolicy v1 says, by a look at everything.
+// specification decides about flows as the references of NetworkPolicy v1 and ClusterNetworkPolicy v1beta1 say, by a look at everything.
 type specification struct{ Input }
 
-// allows also allows a flow to a Service if flows to each of its endpoints are allowed.
+// allows decides about a flow to a Service with endpoints by these: flows to each have to be allowed.
 func (s specification) allows(f flow) bool {
-	if s.allowsAddress(f) {
-		return true
-	}
 	endpoints := 0
 	for _, service := range s.Services {
 		for _, p := range service.Ports {
@@ -136,14 +139,124 @@ func (s specification) allows(f flow) bool {
 			}
 		}
 	}
-	return endpoints > 0
+	return endpoints > 0 || s.allowsAddress(f)
 }
 
 func (s specification) allowsAddress(f flow) bool {
+	allowed, _ := s.decide(f)
+	return allowed
+}
+
+// decide also returns who has decided.
+func (s specification) decide(f flow) (allowed bool, by string) {
 	if f.pod.HostNetwork {
-		return true
+		return true, "nobody"
 	}
-	isolated := false
+	action := s.tier(cnp.AdminTier, f)
+	if action == "Accept" || action == "Deny" {
+		return action == "Accept", "Admin"
+	}
+	if action == "Pass" {
+		by = "Pass, then "
+	}
+	if allowed, isolated := s.namespaced(f); isolated {
+		return allowed, by + "NetworkPolicy"
+	}
+	if action := s.tier(cnp.BaselineTier, f); action != "" {
+		return action != "Deny", by + "Baseline"
+	}
+	return true, by + "nobody"
+}
+
+// tier returns the action of the first rule of a tier that matches; "" if none does.
+func (s specification) tier(tier cnp.Tier, f flow) cnp.ClusterNetworkPolicyRuleAction {
+	for _, p := range slices.SortedFunc(slices.Values(s.ClusterPolicies), func(a, b *cnp.ClusterNetworkPolicy) int {
+		return cmp.Or(cmp.Compare(a.Spec.Priority, b.Spec.Priority), cmp.Compare(a.Name, b.Name))
+	}) {
+		if p.Spec.Tier != tier || !s.isAmong(p.Spec.Subject.Namespaces, p.Spec.Subject.Pods, *f.pod) {
+			continue
+		}
+		rules, destination := p.Spec.Egress, s.podsAt(f.remote)
+		if !f.egress {
+			rules, destination = nil, []Pod{*f.pod}
+			for _, r := range p.Spec.Ingress {
+				rule := cnp.ClusterNetworkPolicyEgressRule{Action: r.Action, Protocols: r.Protocols}
+				for _, from := range r.From {
+					rule.To = append(rule.To, cnp.ClusterNetworkPolicyEgressPeer{Namespaces: from.Namespaces, Pods: from.Pods})
+				}
+				rules = append(rules, rule)
+			}
+		}
+		for _, r := range rules {
+			if action := s.rule(r, f, destination); action != "" {
+				return action
+			}
+		}
+	}
+	return ""
+}
+
+// rule returns what a rule does with a flow; "" if it does not match.
+func (s specification) rule(r cnp.ClusterNetworkPolicyEgressRule, f flow, destination []Pod) cnp.ClusterNetworkPolicyRuleAction {
+	matches, hasSet, hasName := false, false, false
+	for _, p := range r.Protocols {
+		hasName = hasName || p.DestinationNamedPort != ""
+	}
+	for _, to := range r.To {
+		if to.Namespaces == nil && to.Pods == nil && (hasName || to.Nodes == nil && to.Networks == nil) {
+			return map[bool]cnp.ClusterNetworkPolicyRuleAction{false: "Deny"}[r.Action == "Accept"] // "fail closed"
+		}
+		hasSet = hasSet || to.Networks == nil
+		for _, pod := range s.podsAt(f.remote) {
+			matches = matches || s.isAmong(to.Namespaces, to.Pods, pod)
+		}
+		for _, cidr := range to.Networks {
+			matches = matches || netip.MustParsePrefix(string(cidr)).Contains(f.remote)
+		}
+		if sets, known := s.Sets.(*Resolver); known && to.Nodes != nil {
+			for _, node := range sets.Nodes {
+				matches = matches || selects(to.Nodes, node.Labels) && slices.Contains(node.Addresses, f.remote)
+			}
+		}
+	}
+	onPort := protocolsMatch(r.Protocols, f, destination)
+	mayBeOnPort := onPort || hasName && f.egress && f.protocol != icmp
+	switch {
+	case matches && onPort:
+		return r.Action
+	case s.Sets == nil && hasSet && r.Action != "Accept" && len(s.podsAt(f.remote)) == 0 && mayBeOnPort:
+		return "Deny"
+	}
+	return ""
+}
+
+func (s specification) isAmong(namespaces *metav1.LabelSelector, pods *cnp.NamespacedPod, pod Pod) bool {
+	of := s.Namespaces[pod.Name.Namespace]
+	return namespaces != nil && selects(namespaces, of) || pods != nil && selects(&pods.NamespaceSelector, of) && selects(&pods.PodSelector, pod.Labels)
+}
+
+func protocolsMatch(list []cnp.ClusterNetworkPolicyProtocol, f flow, destination []Pod) bool {
+	has := func(p *cnp.Port) bool {
+		return p.Number == f.port || p.Range != nil && p.Range.Start <= f.port && f.port <= p.Range.End
+	}
+	for _, p := range list {
+		if p.TCP != nil && f.protocol == "TCP" && has(p.TCP.DestinationPort) || p.UDP != nil && f.protocol == "UDP" && has(p.UDP.DestinationPort) ||
+			p.SCTP != nil && f.protocol == "SCTP" && has(p.SCTP.DestinationPort) {
+			return true
+		}
+		for _, pod := range destination {
+			for _, port := range pod.Ports {
+				if port.Name == p.DestinationNamedPort && cmp.Or(port.Protocol, corev1.ProtocolTCP) == f.protocol && port.ContainerPort == f.port {
+					return true
+				}
+			}
+		}
+	}
+	return len(list) == 0
+}
+
+// namespaced returns what the NetworkPolicies say.
+func (s specification) namespaced(f flow) (allowed, isolated bool) {
 	for _, p := range s.Policies {
 		if p.Namespace != f.pod.Name.Namespace || !selects(&p.Spec.PodSelector, f.pod.Labels) {
 			continue
@@ -159,7 +272,7 @@ func (s specification) allowsAddress(f flow) bool {
 			isolated = true
 			for _, r := range p.Spec.Egress {
 				if s.peers(p.Namespace, r.To, f.remote) && ports(r.Ports, f, s.podsAt(f.remote)) {
-					return true
+					return true, true
 				}
 			}
 		}
@@ -167,19 +280,29 @@ func (s specification) allowsAddress(f flow) bool {
 			isolated = true
 			for _, r := range p.Spec.Ingress {
 				if s.peers(p.Namespace, r.From, f.remote) && ports(r.Ports, f, []Pod{*f.pod}) {
-					return true
+					return true, true
 				}
 			}
 		}
 	}
-	return !isolated
+	return false, isolated
+}
+
+// remotePods returns the pods of other nodes.
+func remotePods(in Input) []Pod {
+	if sets, ok := in.Sets.(*Resolver); ok {
+		return sets.pods
+	}
+	return nil
 }
 
 // podsAt returns the pod that has an address, or none.
 func (s specification) podsAt(addr netip.Addr) (pods []Pod) {
-	for _, pod := range s.Pods {
-		if !pod.HostNetwork && slices.Contains(pod.Addresses, addr) {
-			pods = append(pods, pod)
+	for _, list := range [][]Pod{s.Pods, remotePods(s.Input)} {
+		for _, pod := range list {
+			if !pod.HostNetwork && slices.Contains(pod.Addresses, addr) {
+				pods = append(pods, pod)
+			}
 		}
 	}
 	return pods

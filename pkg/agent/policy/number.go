@@ -53,15 +53,15 @@ func (n *numbers) of(d digest) uint32 {
 }
 
 // digestOf identifies the rules of a policy number.
-func digestOf(network string, grants []grant) (d digest) {
+func digestOf(network string, list ruleList) (d digest) {
 	h := sha256.New()
-	fmt.Fprintf(h, "network %q, policy\n", network)
-	for _, g := range grants {
+	fmt.Fprintf(h, "network %q, policy, open %t %t\n", network, list.openIngress, list.openEgress)
+	for _, g := range list.grants {
 		key := "all addresses"
 		if g.peer != nil {
 			key = g.peer.key
 		}
-		fmt.Fprintf(h, "%q %t %d %d/%d\n", key, g.egress, g.port.protocol, g.port.number, g.port.bits)
+		fmt.Fprintf(h, "%q %t %d %d/%d %d %d\n", key, g.egress, g.port.protocol, g.port.number, g.port.bits, g.tier, g.action)
 	}
 	h.Sum(d[:0])
 	return d

@@ -1,5 +1,5 @@
-// Package policy compiles the NetworkPolicies of a network to the tables in which an eBPF program looks up who may reach a pod,
-// and whom a pod may reach. It has no I/O.
+// Package policy compiles the NetworkPolicies and ClusterNetworkPolicies of a network to the tables in which an eBPF program
+// looks up who may reach a pod, and whom a pod may reach. It has no I/O.
 //
 // # Identities
 //
@@ -17,21 +17,40 @@
 // A policy that allows app=web needs a rule for each of the identities 2, 3 and 4. One that allows the ipBlock needs rules for 1, 2
 // and 3. Only the peers of policies that select a local pod count, so a node has few identities, however large the cluster is.
 //
+// # Address sets
+//
+// The compiler sees the pods of its own node. Of all others it knows only the address sets that its peers name: it asks [Sets] for
+// each [Set], and a [Resolver] computes one from all pods and namespaces. A set that is not known matches only local pods in a rule
+// that admits. In a Deny or Pass rule it also matches every remote address, which the rule then denies.
+//
+// # Tiers
+//
+// The Admin tier decides first, then the NetworkPolicies that isolate the pod, then the Baseline tier; what none of them decides is
+// allowed. Pass leaves its tier. The program knows nothing of this: the compiler resolves the tiers into one verdict for each identity
+// and prefix of ports. Take an Admin policy that accepts TCP 80 from tier=front and then denies app=web, and no NetworkPolicy:
+//
+//	identity    ports         verdict
+//	0           everything    allow
+//	2, 3, 4     everything    deny
+//	3           TCP 80        allow
+//
+// NetworkPolicies that are invalid or too large lose their own rules, and still isolate. The Admin tier stays as it is.
+//
 // # Services
 //
-// The program sees packets to the cluster IP of a Service before kube-proxy translates it. A policy that allows the pods behind a port of the
-// Service also allows this port of the cluster IP. kube-proxy may choose any endpoint, so the policies of a pod have to allow all of them.
-// The cluster IP has an identity that stands for the identities and ports of its endpoints, and for the peers that contain the cluster IP
-// itself. Services that are alike in this share it.
+// On old kernels, the program sees packets to the cluster IP of a Service before kube-proxy translates it. kube-proxy may choose any
+// endpoint, so a port of the cluster IP is allowed exactly if all its endpoints are. The cluster IP has an identity that stands for the
+// identities and ports of its endpoints, and for the peers that contain the cluster IP itself, which decide about ports without
+// endpoints. Services that are alike in this share it.
 //
 // Other addresses of Services, such as externalIPs, get no identity: the author of a Service chooses them freely, and packets of macvlan
 // and ipvlan reach the real machines with these addresses.
 //
 // # Lookup
 //
-// A new flow of an isolated pod is allowed if a [guard.Rule] matches with the pod's policy, the direction, and the protocol and
-// destination port of the flow, and either identity 0 or the identity of the remote address. Packets of allowed flows pass in both
-// directions. That the node itself always reaches its pods is up to the program.
+// A [guard.Rule] matches a new flow of an isolated pod by the pod's policy, the direction, the protocol and the destination port. The
+// longest match with the identity of the remote address decides; without one, the longest with identity 0; without that, the flow is
+// denied. Packets of allowed flows pass in both directions. That the node itself always reaches its pods is up to the program.
 //
 // # Updates
 //
@@ -39,13 +58,13 @@
 // identity therefore never change: they appear and disappear with the two. So the tables can be changed while packets flow, in this
 // order: add rules, write identities, write endpoints, delete identities, delete rules. At any moment, a pod whose endpoint does not
 // change gets the decisions of the old or of the new tables. A pod whose endpoint changes may be refused a new flow that both allow,
-// because its old policy does not know the new identities. Flows that were allowed earlier should be looked up again after the last
-// step, not before.
+// because its old policy does not know the new identities. If its old or new policy has rules that deny, it would miss these in the same
+// way, so it has no rules while identities change. Flows that were allowed earlier should be looked up again after the last step, not
+// before.
 package policy
 
 import (
 	"cmp"
-	"encoding/binary"
 	"fmt"
 	"maps"
 	"net/netip"
@@ -53,9 +72,11 @@ import (
 
 	corev1 "k8s.io/api/core/v1"
 	networkingv1 "k8s.io/api/networking/v1"
-	"k8s.io/apimachinery/pkg/labels"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/runtime"
 	"k8s.io/apimachinery/pkg/types"
 	"k8s.io/apimachinery/pkg/util/validation/field"
+	cnp "sigs.k8s.io/network-policy-api/apis/v1beta1"
 
 	"github.com/underlay-cni/underlay/pkg/guard"
 )
@@ -63,21 +84,44 @@ import (
 // Input is what the policies of a network depend on.
 type Input struct {
 	// Network is the name of the network. Each has numbers of its own.
-	Network  string
-	Policies []*networkingv1.NetworkPolicy
+	Network         string
+	Policies        []*networkingv1.NetworkPolicy
+	ClusterPolicies []*cnp.ClusterNetworkPolicy
 	// PeerNetworks are the secondary networks on which selectors of a policy find the addresses of pods.
-	PeerNetworks map[*networkingv1.NetworkPolicy][]string
-	// Invalid are those of Policies that could not be decoded, and so have no rules.
+	PeerNetworks map[Object][]string
+	// Invalid are the policies that could not be decoded, and so allow nothing.
 	Invalid []*PolicyError
 	// Namespaces has the labels of each namespace. A namespaceSelector never selects a namespace that is missing here.
 	Namespaces map[string]map[string]string
-	// Pods of all nodes. Omit those that have ended, because other pods may have their addresses by now.
+	// Pods of this node. Omit those that have ended, because other pods may have their addresses by now.
 	Pods []Pod
+	// Sets has the pods of other nodes, and the nodes. If it is nil, no set is known.
+	Sets Sets
+	// Serves may be nil. Else only the pods of the namespaces for which it is true get endpoints; the others are just peers.
+	Serves func(namespace string) bool
+	// Muted are the namespaces whose NetworkPolicies isolate, but allow nothing.
+	Muted map[string]bool
+	// PlainHost: there is no Kubernetes, and so there are no nodes and no names of ports.
+	PlainHost bool
 	// Services that pods reach by this network.
 	Services []Service
 	// Sources are the inner source addresses of packets that nodes themselves send over VXLAN, each with the addresses of its node. An
 	// ipBlock that contains one of the latter also contains the source.
 	Sources map[netip.Addr][]netip.Addr
+}
+
+// HasPolicies reports whether the network has any.
+func (in Input) HasPolicies() bool { return len(in.Policies)+len(in.ClusterPolicies) > 0 }
+
+// Object is a NetworkPolicy or a ClusterNetworkPolicy.
+type Object interface {
+	metav1.Object
+	runtime.Object
+}
+
+// NameOf returns what people call a policy: "namespace/name", or "ClusterNetworkPolicy/name".
+func NameOf(policy Object) string {
+	return cmp.Or(policy.GetNamespace(), ClusterKind) + "/" + policy.GetName()
 }
 
 // Pod is a pod on the network.
@@ -90,8 +134,6 @@ type Pod struct {
 	SecondaryAddresses map[string][]netip.Addr
 	// Ports of all containers, for policies that refer to them by name.
 	Ports []corev1.ContainerPort
-	// Local is true if the pod runs on this node.
-	Local bool
 	// HostNetwork is true if the pod has the addresses of its node. No selector selects such a pod, since its packets cannot be distinguished
 	// from others of the node. An ipBlock may contain its addresses.
 	HostNetwork bool
@@ -112,8 +154,12 @@ type Output struct {
 	Endpoints map[types.NamespacedName]Endpoint
 	// Isolating are the policies that select the pods of Endpoints.
 	Isolating map[types.NamespacedName]Names
-	// TooLarge: a pod has no rules, because it would need too many.
+	// Sets are the names of the address sets that the tables depend on, sorted.
+	Sets []string
+	// TooLarge: a pod does without the rules of its NetworkPolicies, because it would need too many.
 	TooLarge bool
+	// Starved is how many pods need too many even then, and have no rules.
+	Starved int
 }
 
 // Endpoint says which rules apply to a pod.
@@ -124,17 +170,28 @@ type Endpoint struct {
 	Ingress, Egress bool
 }
 
-// Names are the policies, "namespace/name", that isolate a pod in each direction.
+// Names are the policies that isolate a pod in each direction, as NameOf has them.
 type Names struct{ Ingress, Egress []string }
 
-// PolicyError is an invalid policy. It isolates the pods that it selects, and allows nothing.
+// PolicyError is a policy that cannot be enforced as it is written.
 type PolicyError struct {
-	Policy *networkingv1.NetworkPolicy
+	Policy Object
 	Fields field.ErrorList
+	effect string
 }
 
 func (e *PolicyError) Error() string {
-	return fmt.Sprintf("policy %s/%s: %v", e.Policy.Namespace, e.Policy.Name, e.Fields.ToAggregate())
+	return fmt.Sprintf("policy %s: %v", NameOf(e.Policy), e.Fields.ToAggregate())
+}
+
+// Effect says what happens instead, to the pods or containers that subjects names.
+func (e *PolicyError) Effect(subjects string) string {
+	return cmp.Or(e.effect, "the "+subjects+" that it selects have no connections")
+}
+
+// SpecError returns the error of a policy that allows nothing, for a reason that is not in one field.
+func SpecError(policy Object, reason string) *PolicyError {
+	return &PolicyError{Policy: policy, Fields: field.ErrorList{field.Invalid(field.NewPath("spec"), field.OmitValueType{}, reason)}}
 }
 
 // Validate returns the fields of a policy that are invalid.
@@ -162,187 +219,129 @@ func (c *Compiler) Compile(in Input) (Output, []*PolicyError) {
 	for i, p := range in.Policies {
 		var errs field.ErrorList
 		if specs[i], errs = parseSpec(p, in.PeerNetworks[p], known); len(errs) > 0 {
-			invalid = append(invalid, &PolicyError{p, errs})
+			invalid = append(invalid, &PolicyError{Policy: p, Fields: errs})
 		}
 	}
-	pods := newPodIndex(in)
-	selected, used := selectLocal(pods, specs)
+	cluster, errs := parseCluster(in, known)
+	invalid = append(invalid, errs...)
+	local := NewResolver(in.Namespaces, in.Pods)
+	selected, used := selectLocal(in, local, specs, cluster)
+	addresses := local.addresses()
+	sets := readSets(in.Sets, local, addresses, used)
+	for _, s := range cluster {
+		s.denyUnknown(used)
+	}
 	peers := used.sorted()
 
 	numbers := c.begin(in.Network)
 	defer c.end(numbers)
 	table := make(trie)
 	for _, p := range peers {
-		table.place(p, pods, in.Sources)
+		table.place(p, sets, addresses, in.Sources)
 	}
-	out := Output{Rules: make(map[guard.Rule]struct{}), Endpoints: make(map[types.NamespacedName]Endpoint, len(selected)),
+	out := Output{Sets: slices.Sorted(maps.Keys(sets)), Endpoints: make(map[types.NamespacedName]Endpoint, len(selected)),
 		Isolating: make(map[types.NamespacedName]Names, len(selected))}
 	prefixes, members := table.members()
 	ids := newIdentities(peers, numbers)
-	out.Identities, out.Unselected = ids.ofPrefixes(prefixes, members), ids.ofUnselected(members, pods)
-
-	// Most pods have the same policies and ports as others.
-	sets, sizes := make(map[string]uint32), make(map[uint32]int)
-	for i, specs := range selected {
-		pod := &pods.pods[i]
-		var e Endpoint
-		var isolating Names
-		var key []byte
-		named := false
-		for _, s := range specs {
-			name := in.Policies[s.index].Namespace + "/" + in.Policies[s.index].Name
-			if s.ingress {
-				e.Ingress, isolating.Ingress = true, append(isolating.Ingress, name)
-			}
-			if s.egress {
-				e.Egress, isolating.Egress = true, append(isolating.Egress, name)
-			}
-			named = named || s.named
-			key = binary.BigEndian.AppendUint32(key, uint32(s.index))
-		}
-		if named {
-			key = fmt.Appendf(key, "%v", pod.Ports)
-		}
-		number, ok := sets[string(key)]
-		if !ok {
-			grants := grantsOf(specs, pod)
-			number = numbers.of(digestOf(numbers.network, grants))
-			sets[string(key)] = number
-			out.addRules(number, grants, ids.holders, sizes)
-		}
-		e.Policy = number
-		slices.Sort(isolating.Ingress)
-		slices.Sort(isolating.Egress)
-		out.Endpoints[pod.Name], out.Isolating[pod.Name] = e, isolating
+	out.Identities, out.Unselected = ids.ofPrefixes(prefixes, members), ids.ofUnselected(members, addresses)
+	for _, s := range selected {
+		out.Isolating[s.pod.Name] = s.names(in)
 	}
-	out.addServices(in.Services, numbers, sizes)
-
-	// A pod with too many rules gets none, and its largest policy is invalid.
-	for i, specs := range selected {
-		name := pods.pods[i].Name
-		if e := out.Endpoints[name]; sizes[e.Policy] > maxRules {
-			e.Policy = numbers.of(digestOf(numbers.network, nil))
-			out.Endpoints[name], out.TooLarge = e, true
-			slices.MaxFunc(specs, func(a, b *spec) int { return cmp.Compare(len(a.grants), len(b.grants)) }).tooLarge = true
-		}
+	for !out.setRules(selected, in.Services, ids) {
+		out.TooLarge = true
 	}
-	maps.DeleteFunc(out.Rules, func(r guard.Rule, _ struct{}) bool { return sizes[r.Policy] > maxRules })
-	for i, s := range specs {
-		reason := ""
-		switch {
-		case s.crowded:
-			reason = fmt.Sprintf("the policies of namespace %s that select pods of this node have more than %d selectors and exceptions of ipBlocks", s.namespace, maxNamespaceSelectors)
-		case s.tooLarge && len(s.grants) > 0:
-			reason = fmt.Sprintf("a pod needs more than %d rules, one for each port and group of addresses; use fewer ports, selectors or ipBlocks", maxRules)
-		default:
+	for _, s := range selected {
+		s.blame()
+		out.Starved += count(s.cut == cutAll)
+	}
+	return out, append(invalid, sizeErrors(in, specs, cluster)...)
+}
+
+// readSets returns the members of the peers' sets by name, and marks the peers whose sets are not known. Local pods alone
+// decide about their own addresses: a set may still have one from its former owner.
+func readSets(from Sets, local *Resolver, isLocal map[netip.Addr]bool, peers peerSet) map[string][]Member {
+	sets := make(map[string][]Member)
+	for _, p := range peers {
+		if p.set == nil {
 			continue
 		}
-		invalid = append(invalid, &PolicyError{in.Policies[i], field.ErrorList{field.Invalid(field.NewPath("spec"), field.OmitValueType{}, reason)}})
+		var remote []Member
+		known := false
+		if from != nil {
+			remote, known = from.Members(p.set)
+		}
+		members, _ := local.Members(p.set)
+		for _, m := range remote {
+			if known && !isLocal[m.Addr] {
+				members = append(members, m)
+			}
+		}
+		sets[p.set.Name], p.unknown = members, !known
 	}
-	return out, invalid
+	return sets
 }
 
-// selectLocal returns the policies of each local pod that has any, by the pod's index, and the peers of these policies. Those of a namespace
-// with too many selectors lose their grants.
-func selectLocal(pods *podIndex, specs []*spec) (map[int][]*spec, peerSet) {
-	local := make(map[string][]int) // by namespace
-	for i, pod := range pods.pods {
-		if pod.Local {
-			local[pod.Name.Namespace] = append(local[pod.Name.Namespace], i)
-		}
-	}
-	selected, effective := make(map[int][]*spec), make(map[string][]*spec) // by namespace
-	for i, s := range specs {
-		s.index = i
-		selects := false
-		for _, pod := range local[s.namespace] {
-			if s.pods.Matches(labels.Set(pods.pods[pod].Labels)) {
-				selected[pod] = append(selected[pod], s)
-				selects = true
+// setRules sets the rules and the endpoints, and adds the identities of Services. If pods need too many rules, it cuts their
+// grants instead, and returns false.
+func (out *Output) setRules(selected []*selection, services []Service, ids *identities) bool {
+	out.Rules = make(map[guard.Rule]struct{})
+	policies, sizes := make(map[string]uint32), make(map[uint32]int)
+	for _, s := range selected {
+		key := s.key()
+		if policies[key] == 0 {
+			list := s.list()
+			number := ids.numbers.of(digestOf(ids.numbers.network, list))
+			policies[key] = number
+			rules, ok := list.rules(ids.holders)
+			if !ok {
+				sizes[number] = maxRules + 1
+			}
+			for _, r := range rules {
+				r.Policy = number
+				out.addRule(r, sizes)
 			}
 		}
-		if selects {
-			effective[s.namespace] = append(effective[s.namespace], s)
+		by := out.Isolating[s.pod.Name]
+		out.Endpoints[s.pod.Name] = Endpoint{Policy: policies[key], Ingress: len(by.Ingress) > 0, Egress: len(by.Egress) > 0}
+	}
+	ofServices := out.addServices(services, ids.numbers, sizes)
+	fits := true
+	for _, s := range selected {
+		if sizes[out.Endpoints[s.pod.Name].Policy] > maxRules {
+			s.cut, fits = s.cut+1, false
 		}
 	}
-	used := make(peerSet)
-	for _, specs := range effective {
-		peers, selectors := make(peerSet), 0
-		for _, s := range specs {
-			for _, g := range s.grants {
-				if g.peer != nil && peers[g.peer.key] == nil {
-					peers[g.peer.key] = g.peer
-					selectors += g.peer.selectors()
-				}
-			}
-		}
-		if selectors <= maxNamespaceSelectors {
-			maps.Copy(used, peers)
-			continue
-		}
-		for _, s := range specs {
-			s.crowded, s.grants, s.named = len(s.grants) > 0, nil, false
-		}
+	if fits {
+		maps.Copy(out.Identities, ofServices)
 	}
-	return selected, used
-}
-
-// grantsOf returns what policies allow a pod, sorted and without duplicates.
-func grantsOf(specs []*spec, pod *Pod) []grant {
-	var all []grant
-	for _, s := range specs {
-		for _, g := range s.grants {
-			if g.port.name == "" {
-				all = append(all, g)
-				continue
-			}
-			for _, number := range portNumbers(pod, g.port.name, g.port.protocol) {
-				all = append(all, grant{peer: g.peer, port: port{protocol: g.port.protocol, number: number, bits: 16}})
-			}
-		}
-	}
-	slices.SortFunc(all, func(a, b grant) int {
-		return cmp.Or(cmp.Compare(a.peer.order(), b.peer.order()), compareBool(a.egress, b.egress), cmp.Compare(a.port.protocol, b.port.protocol),
-			cmp.Compare(a.port.number, b.port.number), cmp.Compare(a.port.bits, b.port.bits))
-	})
-	return slices.Compact(all)
-}
-
-func compareBool(a, b bool) int {
-	switch {
-	case a == b:
-		return 0
-	case b:
-		return -1
-	}
-	return 1
+	return fits
 }
 
 // addRule adds a rule, unless its policy has too many. sizes has the number of rules of each policy.
-func (out Output) addRule(r guard.Rule, sizes map[uint32]int) {
+func (out *Output) addRule(r guard.Rule, sizes map[uint32]int) {
 	if _, ok := out.Rules[r]; !ok && sizes[r.Policy] <= maxRules {
 		out.Rules[r] = struct{}{}
 		sizes[r.Policy]++
 	}
 }
 
-// addRules adds a rule for each grant and each identity that its peer contains. holders are the identities of each peer.
-func (out Output) addRules(policy uint32, grants []grant, holders [][]holder, sizes map[uint32]int) {
-	for _, g := range grants {
-		if sizes[policy] > maxRules {
-			return
-		}
-		r := guard.Rule{Policy: policy, Egress: g.egress, Protocol: g.port.protocol, Port: g.port.number, PortBits: g.port.bits}
-		if g.peer == nil {
-			out.addRule(r, sizes)
-			continue
-		}
-		for _, h := range holders[g.peer.index] {
-			r.Identity = h.identity
-			if h.port != 0 {
-				r.Port, r.PortBits = h.port, 16
-			}
-			out.addRule(r, sizes)
+// sizeErrors returns the errors of the policies that are too large on this node.
+func sizeErrors(in Input, specs []*spec, cluster []*clusterSpec) (errs []*PolicyError) {
+	tooMany := fmt.Sprintf("a pod needs more than %d rules, one for each port and group of addresses; use fewer ports, selectors or ipBlocks", maxRules)
+	for i, s := range specs {
+		switch {
+		case s.crowded:
+			errs = append(errs, SpecError(in.Policies[i], fmt.Sprintf(
+				"the policies of namespace %s that select pods of this node have more than %d selectors and exceptions of ipBlocks",
+				s.namespace, maxNamespaceSelectors)))
+		case s.tooLarge && len(s.grants) > 0:
+			errs = append(errs, SpecError(in.Policies[i], tooMany))
 		}
 	}
+	for _, s := range cluster {
+		if s.tooLarge {
+			errs = append(errs, SpecError(s.policy, tooMany))
+		}
+	}
+	return errs
 }

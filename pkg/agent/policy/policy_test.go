@@ -37,7 +37,7 @@ func testInput(t *testing.T, policies ...string) Input {
 		{"office", "admin", "admin", nil},
 		{"shop", "node", "web", []corev1.ContainerPort{{Name: "http", ContainerPort: 80}}},
 	} {
-		pod := Pod{Name: types.NamespacedName{Namespace: p.namespace, Name: p.name}, Labels: map[string]string{"app": p.app}, Ports: p.ports, Local: true, HostNetwork: p.name == "node"}
+		pod := Pod{Name: types.NamespacedName{Namespace: p.namespace, Name: p.name}, Labels: map[string]string{"app": p.app}, Ports: p.ports, HostNetwork: p.name == "node"}
 		for _, name := range []string{p.name, p.name + "6"} {
 			if text, ok := addresses[name]; ok {
 				pod.Addresses = append(pod.Addresses, netip.MustParseAddr(text))
@@ -246,6 +246,8 @@ func TestServices(t *testing.T) {
 			[]string{"db > service:80/TCP", "db > service:81/TCP"}, []string{"db > service:53/UDP", "db > service:82/TCP"}},
 		{"an endpoint that is no pod", egress + `{to: [{ipBlock: {cidr: 192.0.2.1/32}}]}]}`,
 			[]string{"db > service:443/TCP"}, []string{"db > service:80/TCP"}},
+		{"an ipBlock with the Service, but not with all endpoints", egress + `{to: [{ipBlock: {cidr: 0.0.0.0/0, except: [10.1.0.2/32]}}]}]}`,
+			[]string{"db > service:80/TCP"}, []string{"db > service:81/TCP"}},
 		{"an ipBlock with the Service", egress + `{to: [{ipBlock: {cidr: 10.96.0.0/16}}], ports: [{port: 82}]}, {to: [{podSelector: {}}]}]}`,
 			[]string{"db > service:82/TCP", "db > service:53/UDP"}, []string{"db > service:80/TCP"}},
 	} {
@@ -267,7 +269,7 @@ func TestPeerNetworks(t *testing.T) {
 	t.Parallel()
 	const rules = `ingress: [{from: [{podSelector: {}}]}], egress: [{ports: [{port: http}]}]}`
 	in := testInput(t, `{podSelector: {matchLabels: {app: web}}, `+rules, `{podSelector: {matchLabels: {app: db}}, `+rules)
-	in.PeerNetworks = map[*networkingv1.NetworkPolicy][]string{in.Policies[0]: {"storage"}}
+	in.PeerNetworks = map[Object][]string{in.Policies[0]: {"storage"}}
 	for i, pod := range in.Pods {
 		if pod.Name.Name == "db" {
 			in.Pods[i].SecondaryAddresses = map[string][]netip.Addr{"storage": {netip.MustParseAddr(addresses["internet"])}}
@@ -463,7 +465,7 @@ func TestIdentities(t *testing.T) {
 		{ipBlock: {cidr: 10.0.0.0/8, except: [10.9.0.0/16]}}]}]}`)
 	in.Pods = nil
 	for addr, labels := range map[string]map[string]string{"10.1.0.5": {"app": "web"}, "10.1.0.6": {"app": "web", "tier": "front"}, "10.9.0.7": {"app": "web"}, "10.1.0.8": {"app": "db"}} {
-		in.Pods = append(in.Pods, Pod{Name: types.NamespacedName{Namespace: "shop", Name: addr}, Labels: labels, Addresses: []netip.Addr{netip.MustParseAddr(addr)}, Local: true})
+		in.Pods = append(in.Pods, Pod{Name: types.NamespacedName{Namespace: "shop", Name: addr}, Labels: labels, Addresses: []netip.Addr{netip.MustParseAddr(addr)}})
 	}
 	out, _ := new(Compiler).Compile(in)
 	numbers := make(map[uint32]bool)
@@ -549,7 +551,6 @@ func BenchmarkCompile(b *testing.B) {
 				Labels:    map[string]string{"app": app, "pod-template-hash": fmt.Sprint(i % 500), "statefulset.kubernetes.io/pod-name": fmt.Sprint(i)},
 				Addresses: []netip.Addr{netip.AddrFrom4([4]byte{10, 0, byte(i >> 8), byte(i)}), netip.AddrFrom16([16]byte{0: 0xfd, 14: byte(i >> 8), 15: byte(i)})},
 				Ports:     []corev1.ContainerPort{{Name: "http", ContainerPort: 8080 + int32(i%3)}},
-				Local:     i%(5000/local) == 0,
 			})
 		}
 		for i := range 1000 {
@@ -574,6 +575,11 @@ func BenchmarkCompile(b *testing.B) {
 			}
 			in.Services = append(in.Services, s)
 		}
+		in.Sets = NewResolver(in.Namespaces, in.Pods)
+		for i := range local {
+			in.Pods[i] = in.Pods[i*(5000/local)]
+		}
+		in.Pods = in.Pods[:local]
 		b.Run(fmt.Sprintf("local=%d", local), func(b *testing.B) {
 			var c Compiler
 			var out Output

@@ -35,8 +35,7 @@ type target struct {
 }
 
 func (t target) matches(r guard.Rule) bool {
-	free := 16 - r.PortBits
-	return r.Egress && (r.Protocol == 0 || r.Protocol == t.protocol && r.Port == t.port>>free<<free)
+	return r.Egress && r.Contains(guard.Rule{Protocol: t.protocol, Port: t.port, PortBits: 16})
 }
 
 // lookup finds identities and rules in the tables without Services.
@@ -47,7 +46,7 @@ type lookup struct {
 	allowing   map[target][]uint32     // results of policies
 }
 
-func newLookup(out Output) *lookup {
+func newLookup(out *Output) *lookup {
 	l := &lookup{identities: out.Identities, rules: make(map[uint32][]guard.Rule), allowing: make(map[target][]uint32)}
 	lengths := make(map[int]bool)
 	for p := range out.Identities {
@@ -78,15 +77,18 @@ func (l *lookup) policies(t target) []uint32 {
 	if ok {
 		return found
 	}
-	for _, identity := range []uint32{0, t.identity} {
-		for _, r := range l.rules[identity] {
-			if t.matches(r) {
-				found = append(found, r.Policy)
-			}
+	deciding := make(map[uint32]guard.Rule) // by policy
+	for _, r := range slices.Concat(l.rules[0], l.rulesOf(t.identity)) {
+		if other, ok := deciding[r.Policy]; t.matches(r) && (!ok || other.Identity != r.Identity || other.Contains(r)) {
+			deciding[r.Policy] = r
+		}
+	}
+	for policy, r := range deciding {
+		if !r.Deny {
+			found = append(found, policy)
 		}
 	}
 	slices.Sort(found)
-	found = slices.Compact(found)
 	l.allowing[t] = found
 	return found
 }
@@ -102,13 +104,14 @@ func (l *lookup) targets(p ServicePort, addr netip.Addr) (targets []target) {
 	return slices.Compact(targets)
 }
 
-// addServices adds an identity for each address of a Service to which a policy allows more than to other addresses of its prefix.
-func (out Output) addServices(services []Service, numbers *numbers, sizes map[uint32]int) {
+// addServices adds the rules for the addresses of Services about which a policy decides otherwise than about other addresses of their
+// prefixes, and returns the identities of these addresses.
+func (out *Output) addServices(services []Service, numbers *numbers, sizes map[uint32]int) map[netip.Prefix]uint32 {
 	if len(services) == 0 || len(out.Rules) == 0 {
-		return
+		return nil
 	}
 	l := newLookup(out)
-	added := make(map[netip.Prefix]uint32)
+	added, done := make(map[netip.Prefix]uint32), make(map[uint32]bool)
 	for _, s := range services {
 		for _, addr := range s.Addresses {
 			parent := l.identity(addr)
@@ -117,14 +120,21 @@ func (out Output) addServices(services []Service, numbers *numbers, sizes map[ui
 				continue
 			}
 			identity := numbers.of(digestOfService(numbers.network, key))
-			added[netip.PrefixFrom(addr, addr.BitLen())] = identity
+			if added[hostPrefix(addr)] = identity; done[identity] {
+				continue
+			}
+			done[identity] = true
 			for _, r := range slices.Concat(rules, l.rulesOf(parent)) {
 				r.Identity = identity
-				out.addRule(r, sizes)
+				opposite := r
+				opposite.Deny = !r.Deny
+				if _, replaced := out.Rules[opposite]; !replaced {
+					out.addRule(r, sizes)
+				}
 			}
 		}
 	}
-	maps.Copy(out.Identities, added)
+	return added
 }
 
 // rulesOf returns the rules for an identity alone.
@@ -135,7 +145,7 @@ func (l *lookup) rulesOf(identity uint32) []guard.Rule {
 	return l.rules[identity]
 }
 
-// service returns the rules for an address of a Service, besides those of the identity that the address has without the Service. The key
+// service returns the rules for an address of a Service, which go before those of the identity that the address has without the Service. The key
 // has all on which they depend, but for the policies.
 func (l *lookup) service(s Service, addr netip.Addr, parent uint32) (rules []guard.Rule, key []byte) {
 	key = binary.BigEndian.AppendUint32(nil, parent)
@@ -151,10 +161,10 @@ func (l *lookup) service(s Service, addr netip.Addr, parent uint32) (rules []gua
 			key = binary.BigEndian.AppendUint16(binary.BigEndian.AppendUint32(key, t.identity), t.port)
 		}
 		known := l.policies(target{parent, protocol, p.Port})
-		for _, policy := range l.policies(targets[0]) {
-			lacks := func(t target) bool { return !contains(l.policies(t), policy) }
-			if !contains(known, policy) && !slices.ContainsFunc(targets[1:], lacks) {
-				rules = append(rules, guard.Rule{Policy: policy, Egress: true, Protocol: protocol, Port: p.Port, PortBits: 16})
+		for _, policy := range slices.Concat(known, l.policies(targets[0])) {
+			denied := slices.ContainsFunc(targets, func(t target) bool { return !contains(l.policies(t), policy) })
+			if denied == contains(known, policy) {
+				rules = append(rules, guard.Rule{Policy: policy, Egress: true, Protocol: protocol, Port: p.Port, PortBits: 16, Deny: denied})
 			}
 		}
 	}

@@ -51,17 +51,19 @@ type spec struct {
 	crowded bool
 }
 
-// grant allows flows with a peer.
+// grant says what happens to flows with a peer.
 type grant struct {
-	// peer is nil if all addresses are allowed.
+	// peer is nil for all addresses.
 	peer   *peer
 	egress bool
 	port   port
+	tier   tier
+	action action
 }
 
 // port is a prefix of destination ports, or the name of one.
 type port struct {
-	// protocol is 0 if all are allowed.
+	// protocol is 0 for all.
 	protocol uint8
 	number   uint16
 	bits     uint8
@@ -162,16 +164,21 @@ func (s *spec) add(isolated, egress bool, peers []*peer, ports []port, known pee
 	if s.tooLarge = s.tooLarge || len(s.grants)+len(peers)*len(ports) > maxRules; s.tooLarge {
 		return
 	}
+	s.named = s.named || !egress && slices.ContainsFunc(ports, func(p port) bool { return p.name != "" })
+	s.grants = append(s.grants, known.combine(grant{egress: egress}, peers, ports, s.networks)...)
+}
+
+// combine returns a grant like g for each peer and port. networks are those of Input.PeerNetworks.
+func (s peerSet) combine(g grant, peers []*peer, ports []port, networks []string) (grants []grant) {
 	for _, to := range peers {
 		for _, port := range ports {
-			if egress && port.name != "" {
-				s.grants = append(s.grants, grant{known.withPort(to, port.name, port.protocol, s.networks), true, portOf(port.protocol)})
-				continue
+			if g.peer, g.port = to, port; g.egress && port.name != "" {
+				g.peer, g.port = s.withPort(to, port.name, port.protocol, networks), portOf(port.protocol)
 			}
-			s.named = s.named || port.name != ""
-			s.grants = append(s.grants, grant{to, egress, port})
+			grants = append(grants, g)
 		}
 	}
+	return grants
 }
 
 // portOf returns all ports of a protocol.

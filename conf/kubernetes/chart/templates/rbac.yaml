@@ -54,6 +54,14 @@ rules:
   - apiGroups: [k8s.cni.cncf.io]
     resources: [multi-networkpolicies]
     verbs: [get, list, watch]
+  - apiGroups: [policy.networking.k8s.io]
+    resources: [clusternetworkpolicies]
+    verbs: [get, list, watch]
+  # Their CRD may be installed at any time.
+  - apiGroups: [apiextensions.k8s.io]
+    resources: [customresourcedefinitions]
+    resourceNames: [clusternetworkpolicies.policy.networking.k8s.io]
+    verbs: [list, watch]
   # A policy that allows the pods behind a Service also allows the Service.
   - apiGroups: [""]
     resources: [services]

@@ -34,6 +34,8 @@ func Run(t testing.TB) *kube.Client {
 		{Version: "v1", Resource: "services"},
 		{Group: "discovery.k8s.io", Version: "v1", Resource: "endpointslices"},
 		{Group: "networking.k8s.io", Version: "v1", Resource: "networkpolicies"},
+		{Group: "policy.networking.k8s.io", Version: "v1beta1", Resource: "clusternetworkpolicies"},
+		{Group: "policy.networking.k8s.io", Version: "v1alpha2", Resource: "clusternetworkpolicies"},
 		{Group: "k8s.cni.cncf.io", Version: "v1beta1", Resource: "multi-networkpolicies"},
 	} {
 		lists[r] = r.Resource + "List"

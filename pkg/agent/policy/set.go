@@ -1,0 +1,141 @@
+package policy
+
+import (
+	"iter"
+	"net/netip"
+	"slices"
+
+	"k8s.io/apimachinery/pkg/labels"
+)
+
+// Set describes an address set: the addresses of the pods or nodes that a peer selects.
+type Set struct {
+	// Name follows from the other fields. On one network, sets with the same name have the same members.
+	Name string
+	// Pods selects pods of Namespace or, if Namespaces is not nil, of the namespaces that it selects. Without Pods and
+	// Nodes, the set has all pods.
+	Pods       labels.Selector
+	Namespace  string
+	Namespaces labels.Selector
+	// Nodes is not nil for a set of nodes.
+	Nodes labels.Selector
+	// Networks are the secondary networks on which the addresses of pods also count; see Input.PeerNetworks.
+	Networks []string
+	// PortName may be "". Else the set has only the pods with a port of this name and of Protocol.
+	PortName string
+	Protocol uint8
+}
+
+// Member is an address of a Set. If the set has a PortName, Port is a number of that port there.
+type Member struct {
+	Addr netip.Addr
+	Port uint16
+}
+
+// Sets has the address sets of a network.
+type Sets interface {
+	// Members returns those of a set, and whether they are known. It may leave out the pods of this node.
+	Members(*Set) (members []Member, known bool)
+}
+
+// Node is a Node of Kubernetes.
+type Node struct {
+	Labels    map[string]string
+	Addresses []netip.Addr
+}
+
+// Resolver computes address sets from pods, namespaces and nodes.
+type Resolver struct {
+	// Nodes is nil if they are not known.
+	Nodes []Node
+	// pods without those in their node's network.
+	pods        []Pod
+	byNamespace map[string][]int
+	namespaces  map[string]map[string]string // labels
+}
+
+// NewResolver returns a Resolver for the pods on a network. Omit those that have ended, because other pods may have their
+// addresses by now. namespaces are as in Input.
+func NewResolver(namespaces map[string]map[string]string, pods []Pod) *Resolver {
+	r := &Resolver{byNamespace: make(map[string][]int), namespaces: namespaces}
+	for _, pod := range pods {
+		if !pod.HostNetwork {
+			r.byNamespace[pod.Name.Namespace] = append(r.byNamespace[pod.Name.Namespace], len(r.pods))
+			r.pods = append(r.pods, pod)
+		}
+	}
+	return r
+}
+
+// Members implements Sets.
+func (r *Resolver) Members(s *Set) (members []Member, known bool) {
+	if s.Nodes != nil {
+		for _, node := range r.Nodes {
+			if s.Nodes.Matches(labels.Set(node.Labels)) {
+				members = appendMembers(members, node.Addresses, 0)
+			}
+		}
+		return members, r.Nodes != nil
+	}
+	for i := range r.selected(s) {
+		pod := &r.pods[i]
+		ports := []uint16{0}
+		if s.PortName != "" {
+			ports = portNumbers(pod, s.PortName, s.Protocol)
+		}
+		for _, port := range ports {
+			members = appendMembers(members, pod.Addresses, port)
+			for _, network := range s.Networks {
+				members = appendMembers(members, pod.SecondaryAddresses[network], port)
+			}
+		}
+	}
+	return members, true
+}
+
+func appendMembers(members []Member, addrs []netip.Addr, port uint16) []Member {
+	for _, addr := range addrs {
+		members = append(members, Member{addr.Unmap(), port})
+	}
+	return members
+}
+
+// selected yields the indexes of the pods that the selectors of a set select.
+func (r *Resolver) selected(s *Set) iter.Seq[int] {
+	return func(yield func(int) bool) {
+		for name, pods := range r.byNamespace {
+			if s.Pods != nil && !r.inNamespace(s, name) {
+				continue
+			}
+			for _, i := range pods {
+				if (s.Pods == nil || s.Pods.Matches(labels.Set(r.pods[i].Labels))) && !yield(i) {
+					return
+				}
+			}
+		}
+	}
+}
+
+// inNamespace reports whether a set can have pods of a namespace.
+func (r *Resolver) inNamespace(s *Set, name string) bool {
+	if s.Namespaces == nil {
+		return name == s.Namespace
+	}
+	of, known := r.namespaces[name]
+	return known && s.Namespaces.Matches(labels.Set(of))
+}
+
+// addresses returns those of all pods, on all networks.
+func (r *Resolver) addresses() map[netip.Addr]bool {
+	out := make(map[netip.Addr]bool)
+	for _, pod := range r.pods {
+		addrs := slices.Clone(pod.Addresses)
+		for _, secondary := range pod.SecondaryAddresses {
+			addrs = append(addrs, secondary...)
+		}
+		for _, addr := range addrs {
+			out[addr.Unmap()] = true
+		}
+	}
+	return out
+}
