@@ -329,12 +329,12 @@ test-guest: root packages kernel ## conformance, and tests for which most kernel
 DEBIAN_KERNELS := /var/cache/underlay
 
 .PHONY: test-debian
-test-debian: PACKAGES := ca-certificates debian-archive-keyring qemu-system-x86 busybox-static kmod xz-utils iproute2 iputils-ping procps nftables ethtool keepalived clang-14 libbpf-dev linux-libc-dev
+test-debian: PACKAGES := ca-certificates debian-archive-keyring qemu-system-x86 busybox-static kmod xz-utils iproute2 iputils-ping procps nftables ipvsadm ethtool keepalived clang-14 libbpf-dev linux-libc-dev
 test-debian: root packages ## tests of guard on the stock kernels of Debian 12 and 13, in QEMU (RELEASES=bookworm)
 	@store=$$(mktemp -d)
 	trap 'rm -rf "$$store"' EXIT
 	go run ./e2e/binaries/prebuild "$$store"
-	go test -c -tags vlan,bond -o "$$store/e2e/guard.test" ./e2e/guard
+	go test -c -tags vlan,bond,ipvlan,ipvs -o "$$store/e2e/guard.test" ./e2e/guard
 	go test -c -o "$$store/pkg/guard.test" ./pkg/guard
 	go test -c -tags bpflsm -o "$$store/pkg/agent/enforcer.test" ./pkg/agent/enforcer
 	# boot RELEASE FOLDER TESTS FLAG... With -test.short, loads have a tenth of their size.

@@ -22,7 +22,7 @@ download() {
 version=$(ls "$folder/lib/modules")
 
 # The guest cannot load modules on demand.
-modules='veth tun vxlan macvlan ipvlan 8021q bridge bonding cls_bpf sch_ingress sch_tbf af_packet tcp_diag udp_diag nft_nat nft_masq nft_chain_nat nft_ct nft_fwd_netdev nf_conntrack_bridge'
+modules='veth tun vxlan macvlan ipvlan 8021q bridge bonding cls_bpf sch_ingress sch_tbf af_packet tcp_diag udp_diag nft_nat nft_masq nft_chain_nat nft_ct nft_fwd_netdev nf_conntrack_bridge ip_vs ip_vs_rr'
 
 # The initial file system mounts the files of this machine below an overlay in memory.
 initrd=$(mktemp -d)

@@ -24,6 +24,9 @@ type Policies struct {
 	Rules  map[Rule]struct{}
 	// Endpoints by the index of the host end, also those without policies.
 	Endpoints map[int]EndpointPolicy
+	// Services have the addresses that the host may translate, beside its own; at most 65,536. On a parent with ipvlan links, which get
+	// frames to the host's MAC, the host gets a packet that no rule allows only if it is for one of these.
+	Services []netip.Prefix
 	// Seed: the first policy of a running container applies only after Guard.Seed has read its connections. Without Seed, it applies at once,
 	// and the next packet of each connection counts as the first.
 	Seed bool
@@ -117,6 +120,9 @@ func (p Policies) entries() (rules map[bpfRuleKey]uint32, identities map[bpfPref
 	for n, identity := range p.Identities {
 		owner := p.Owners[n]
 		identities[prefixKey(n.Network, n.Prefix)] = bpfIdentity{Number: identity, Index: uint32(owner.Index), Unselected: owner.Unselected}
+	}
+	for _, prefix := range p.Services {
+		identities[prefixKey(uint32(bpfNetworkSERVICES), prefix)] = bpfIdentity{Number: 1}
 	}
 	return rules, identities
 }

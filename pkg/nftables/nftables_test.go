@@ -132,6 +132,20 @@ const allShown = `table inet underlay {
 		elements = { "ulh1" : 2001:db8::1 }
 	}
 
+	set hairpins6 {
+		type ipv6_addr . ipv6_addr
+		size 65535
+		flags dynamic,timeout
+		timeout 1m
+	}
+
+	set parents {
+		type iface_index . iface_index
+		size 65535
+		flags dynamic,timeout
+		timeout 1m
+	}
+
 	chain forward {
 		type filter hook forward priority filter - 10; policy accept;
 		ip saddr @forward4 meta mark set meta mark | 0x00001000 accept comment "from a pool #"
@@ -159,6 +173,16 @@ const allShown = `table inet underlay {
 		type nat hook postrouting priority srcnat - 10; policy accept;
 		ct status ! dnat ip saddr @clients4 ip daddr @published4 accept comment "to a machine #"
 		ct status ! dnat ip6 saddr @clients6 ip6 daddr @published6 accept comment "to a machine, IPv6 #"
+		meta mark & 0x00000020 != 0x00000000 ct status dnat update @hairpins4 { ip saddr . ip saddr } ip saddr . ip daddr @hairpins4 masquerade comment "of guard, to itself #"
+		meta nfproto ipv4 meta mark & 0x00000020 != 0x00000000 ct status dnat update @parents { iif . iif } iif . oif @parents tcp sport >= 32768 snat ip to ip saddr:1024-32767 fully-random comment "of guard, from an ephemeral port #"
+		meta nfproto ipv4 meta mark & 0x00000020 != 0x00000000 ct status dnat update @parents { iif . iif } iif . oif @parents udp sport >= 32768 snat ip to ip saddr:1024-32767 fully-random comment "of guard, from an ephemeral port #"
+		meta nfproto ipv4 meta mark & 0x00000020 != 0x00000000 ct status dnat update @parents { iif . iif } iif . oif @parents sctp sport >= 32768 snat ip to ip saddr:1024-32767 fully-random comment "of guard, from an ephemeral port #"
+		meta nfproto ipv4 meta mark & 0x00000020 != 0x00000000 ct status dnat update @parents { iif . iif } iif . oif @parents snat ip to ip saddr comment "of guard #"
+		meta mark & 0x00000020 != 0x00000000 ct status dnat update @hairpins6 { ip6 saddr . ip6 saddr } ip6 saddr . ip6 daddr @hairpins6 masquerade comment "of guard, to itself, IPv6 #"
+		meta nfproto ipv6 meta mark & 0x00000020 != 0x00000000 ct status dnat update @parents { iif . iif } iif . oif @parents tcp sport >= 32768 snat ip6 to ip6 saddr:1024-32767 fully-random comment "of guard, from an ephemeral port, IPv6 #"
+		meta nfproto ipv6 meta mark & 0x00000020 != 0x00000000 ct status dnat update @parents { iif . iif } iif . oif @parents udp sport >= 32768 snat ip6 to ip6 saddr:1024-32767 fully-random comment "of guard, from an ephemeral port, IPv6 #"
+		meta nfproto ipv6 meta mark & 0x00000020 != 0x00000000 ct status dnat update @parents { iif . iif } iif . oif @parents sctp sport >= 32768 snat ip6 to ip6 saddr:1024-32767 fully-random comment "of guard, from an ephemeral port, IPv6 #"
+		meta nfproto ipv6 meta mark & 0x00000020 != 0x00000000 ct status dnat update @parents { iif . iif } iif . oif @parents snat ip6 to ip6 saddr comment "of guard, IPv6 #"
 		ct status dnat snat ip to oifname map @shims4 comment "translated, to a container #"
 		ct status dnat snat ip6 to oifname map @shims6 comment "translated, to a container, IPv6 #"
 		ct original ip daddr @services4 snat ip to oifname map @shims4 comment "to a Service, to a container #"

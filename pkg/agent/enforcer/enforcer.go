@@ -10,11 +10,13 @@ import (
 	"errors"
 	"log/slog"
 	"maps"
+	"net/netip"
 	"os"
 	"slices"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"go4.org/netipx"
 	"golang.org/x/sys/unix"
 	"k8s.io/apimachinery/pkg/types"
 
@@ -127,7 +129,7 @@ func New(c Config) *Task {
 	t := &Task{Config: c, started: time.Now(), guarded: make(map[int]bool), errors: event.ErrorLog{Log: c.Log}, compiled: make(map[string]bool), reported: make(map[eventKey]time.Time),
 		seen:     make(map[api.Problem]time.Time),
 		dropped:  prometheus.NewCounterVec(prometheus.CounterOpts{Name: "underlay_guard_dropped_packets_total", Help: "Packets of guarded containers that were dropped, by reason."}, []string{"reason"}),
-		flows:    prometheus.NewGauge(prometheus.GaugeOpts{Name: "underlay_guard_flows", Help: "Flows of containers with network policies."}),
+		flows:    prometheus.NewGauge(prometheus.GaugeOpts{Name: "underlay_guard_flows", Help: "Flows of containers with network policies, and of connections through Services."}),
 		maxFlows: prometheus.NewGauge(prometheus.GaugeOpts{Name: "underlay_guard_flows_limit", Help: "Flows that the table of the host has room for."})}
 	for _, reason := range guard.Reasons() {
 		t.dropped.WithLabelValues(reason.Name) // a rate needs its zero
@@ -140,7 +142,7 @@ func New(c Config) *Task {
 func (t *Task) Schedule() state.Schedule {
 	const ofADD = state.Attachments | state.HostEnds | state.PluginStep
 	return state.Schedule{Name: "enforcer", Failure: "enforcer sync failed", MinInterval: minInterval,
-		On: ofADD | state.Interfaces | state.Sources, Awaited: ofADD}
+		On: ofADD | state.Interfaces | state.Sources | state.ServiceParts, Awaited: ofADD}
 }
 
 // Start implements state.Starter. From then on, new containers wait for their policies.
@@ -384,7 +386,7 @@ func (t *Task) enforce(ctx context.Context, now *state.Snapshot, h *rtnl.Handle,
 	}
 	tables, isolated, found := t.compile(networks)
 	t.ofPolicies = found.problems(t.source, now.Cluster.Networks)
-	tables.Seed = true
+	tables.Seed, tables.Services = true, t.servicePrefixes(now)
 	if loaded {
 		g, err := guard.Open(ctx, t.Ledger.RunDir())
 		if err != nil {
@@ -402,6 +404,26 @@ func (t *Task) enforce(ctx context.Context, now *state.Snapshot, h *rtnl.Handle,
 	t.result.Isolations = isolated
 	t.releaseNumbers()
 	return t.setOpenNetworks(open)
+}
+
+// servicePrefixes returns guard.Policies.Services. A tenant may give a Service the address of a link without guard.
+func (t *Task) servicePrefixes(now *state.Snapshot) []netip.Prefix {
+	if !t.hasParents {
+		return nil
+	}
+	var all netipx.IPSetBuilder
+	for _, p := range now.ServicePrefixes() {
+		all.AddPrefix(p)
+	}
+	for _, a := range now.Ledger.Attachments {
+		for _, addr := range a.Addresses {
+			if a.Shared.ParentMode != "" && !a.Shared.Guard {
+				all.Remove(addr)
+			}
+		}
+	}
+	set, _ := all.IPSet() // all are valid
+	return set.Prefixes()
 }
 
 // seed lets the first policies of running containers apply. If they are many, it leaves some to the next sync, since ADDs wait meanwhile.

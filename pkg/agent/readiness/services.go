@@ -51,6 +51,9 @@ func (t *Task) whyMasqueraded(n datastore.Network, now *state.Snapshot, subnets 
 	if n.Spec.Guard == nil {
 		return "the network has no guard; set spec.guard to {}"
 	}
+	if m, i := n.Spec.Macvlan, n.Spec.IPVlan; m != nil && m.Mode == "Private" || i != nil && i.Flag == "Private" {
+		return "a server would not find its client on a Private network; use Bridge, and isolate the pods by policies"
+	}
 	if _, exists := now.Host.LinkByName(ipvsLink); exists {
 		return "kube-proxy uses IPVS; run it in mode nftables or iptables, and delete the link " + ipvsLink
 	}

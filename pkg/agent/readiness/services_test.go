@@ -24,6 +24,7 @@ func TestMasqueraded(t *testing.T) {
 	for _, tt := range []struct{ name, spec, ip, want string }{
 		{"preserved", guarded, route, ""},
 		{"no guard", lan + "}", route, "the network has no guard; set spec.guard"},
+		{"private", lan + ", mode: Private}, guard: {}", route, "on a Private network; use Bridge"},
 		{"IPVS", guarded, route + "\nlink add kube-ipvs0 type bridge", "kube-proxy uses IPVS; run it in mode nftables"},
 		{"another interface", guarded, "route add default via 203.0.113.254", `route to 198.51.100.0/24 does not leave by "eth1"; give`},
 		{"no route", guarded, "", `route to 198.51.100.0/24 does not leave by "eth1"`},

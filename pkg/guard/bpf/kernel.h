@@ -84,7 +84,7 @@ struct sk_buff {
 	unsigned long _skb_refdst, _nfct;
 	int skb_iif;
 	struct sock *sk;
-	__u8 ip_summed : 2, encapsulation : 1;
+	__u8 ip_summed : 2, encapsulation : 1, ipvs_property : 1;
 	__u16 csum_start, csum_offset, mac_header, inner_network_header, tc_index;
 } KERNEL;
 
@@ -178,7 +178,7 @@ struct connection {
 	__be16 source_port, destination_port;
 	bool is_new;     // the host has seen no reply
 	bool is_reply;
-	bool translated; // the host has changed the destination of the first packet (DNAT)
+	bool translated; // the host has changed the destination of the first packet, by DNAT or IPVS
 };
 
 #define READ_ADDRESS(direct, tuple, side, ipv6, to) \
@@ -198,7 +198,7 @@ static __always_inline bool read_connection(bool direct, struct sk_buff *skb, bo
 	if (!(nfct & ~info_mask))
 		return false;
 	struct nf_conn *ct = CAST(direct, struct nf_conn, nfct & ~info_mask);
-	c->translated = READ(direct, ct, status) & dnat;
+	c->translated = READ(direct, ct, status) & dnat || (bpf_core_field_exists(skb->ipvs_property) && READ_BITS(direct, skb, ipvs_property));
 	if (only_translated && !c->translated)
 		return false;
 	c->is_new = (nfct & info_mask) == new;

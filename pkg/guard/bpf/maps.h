@@ -188,7 +188,7 @@ struct identity {
 };
 // On this network, the addresses of Services have an identity, and no others.
 enum network { SERVICES = 0xffffffff };
-MAP(identities, BPF_MAP_TYPE_LPM_TRIE, struct prefix_key, struct identity, 2000000, BPF_F_NO_PREALLOC);
+MAP(identities, BPF_MAP_TYPE_LPM_TRIE, struct prefix_key, struct identity, 2000000 + 65536, BPF_F_NO_PREALLOC);
 
 // As the container sees it.
 enum direction {
