@@ -9,6 +9,27 @@ import (
 	"testing"
 )
 
+const tenantNetworks = `apiVersion: underlay-cni.github.io/v1alpha1
+kind: IPPool
+metadata: {name: pods}
+spec: {mode: Routed, ipv4: {ranges: [{subnet: 10.71.0.0/16}]}}
+---
+apiVersion: underlay-cni.github.io/v1alpha1
+kind: Network
+metadata: {name: pods}
+spec: {type: HostGW, ipam: {pool: pods}, guard: {}}
+---
+apiVersion: underlay-cni.github.io/v1alpha1
+kind: IPPool
+metadata: {name: lan}
+spec: {ipv4: {ranges: [{subnet: 198.51.100.0/24}]}}
+---
+apiVersion: underlay-cni.github.io/v1alpha1
+kind: Network
+metadata: {name: lan}
+spec: {type: Macvlan, macvlan: {parent: eth1}, ipam: {pool: lan}, guard: {}, namespaceSelector: {}}
+`
+
 const tenants = `{apiVersion: v1, kind: Namespace, metadata: {name: blue, labels: {tenant: blue}}}
 ---
 {apiVersion: v1, kind: ServiceAccount, metadata: {namespace: blue, name: default}}
@@ -40,8 +61,7 @@ func TestClusterNetworkPolicy(t *testing.T) {
 	crd := filepath.Join(strings.TrimSpace(string(module)), "config/crd/experimental/policy.networking.k8s.io_clusternetworkpolicies.yaml")
 	c := newBareCluster(t)
 	c.install("primaryNetwork=pods")
-	c.script(example(t, "hostgw"))
-	c.apply(secondaryNetwork)
+	c.apply(tenantNetworks)
 	c.kubectl("label", "namespace", "default", "tenant=red")
 	c.apply(tenants)
 	c.kubectl("wait", "--for=condition=Ready", "--namespace=blue", "pod/client", "--timeout=180s")
@@ -49,7 +69,7 @@ func TestClusterNetworkPolicy(t *testing.T) {
 	primary := c.kubectl("get", "pod", "server", "-o", "jsonpath={.status.podIP}")
 	reaches := func(addr string, want bool) func() error {
 		return func() error {
-			out, err := c.try("exec", "--namespace=blue", "client", "--", "/server", "-timeout=1s", urlOf(addr))
+			out, err := c.try("exec", "--namespace=blue", "client", "--", "/server", urlOf(addr))
 			if err == nil && strings.Contains(out, "/ server") != want {
 				err = errors.New(out)
 			}
