@@ -378,8 +378,8 @@ manifest: ## conf/kubernetes/underlay.yaml, scheduling.yaml and crds/npwg.yaml, 
 # The programs and images of the cluster in which test-kubernetes runs.
 KUBERNETES := $(abspath $(BIN))/kubernetes
 
-.PHONY: kubernetes
-kubernetes:
+.PHONY: hyperkube
+hyperkube:
 	@$(call section,build Kubernetes)
 	mkdir -p $(KUBERNETES)/images
 	version=$$(cd e2e/kubernetes/hyperkube && go list -m -f '{{.Version}}' k8s.io/kubernetes)
@@ -387,10 +387,13 @@ kubernetes:
 	for package in k8s.io/component-base/version k8s.io/client-go/pkg/version; do
 		ldflags+=" -X $$package.gitVersion=$$version"
 	done
-	(cd e2e/kubernetes/hyperkube && go build -tags notest,grpcnotrace -ldflags "$$ldflags" -o $(KUBERNETES)/ .)
-	(cd e2e/kubernetes/cyclonus && go build -ldflags '-s -w' -o $(KUBERNETES)/ .)
-	(cd e2e/kubernetes/multus && go build -ldflags '-s -w' -o $(KUBERNETES)/ gopkg.in/k8snetworkplumbingwg/multus-cni.v4/cmd/multus)
+	(cd e2e/kubernetes/hyperkube && go build -buildvcs=false -tags notest,grpcnotrace -ldflags "$$ldflags" -o $(KUBERNETES)/ .)
 	GOBIN=$(KUBERNETES) go install -ldflags '-s -w' helm.sh/helm/v3/cmd/helm@v3.19.5
+
+.PHONY: kubernetes
+kubernetes: hyperkube
+	@(cd e2e/kubernetes/cyclonus && go build -ldflags '-s -w' -o $(KUBERNETES)/ .)
+	(cd e2e/kubernetes/multus && go build -ldflags '-s -w' -o $(KUBERNETES)/ gopkg.in/k8snetworkplumbingwg/multus-cni.v4/cmd/multus)
 	$(MAKE) image ARCHS=$$(go env GOARCH)
 	mv $(BIN)/image.tar $(KUBERNETES)/images/underlay.tar
 	root=$$(mktemp -d)
@@ -408,6 +411,25 @@ test-kubernetes: PACKAGES := ca-certificates procps busybox-static bird2 contain
 test-kubernetes: root packages kubernetes ## tests in a Kubernetes cluster (RUN=TestName)
 	@$(call section,tests in Kubernetes)
 	go test -count=1 -timeout 45m ./e2e/kubernetes -programs $(KUBERNETES) -test.run '$(RUN)'
+
+# The suites, images and results of test-upstream.
+UPSTREAM := $(abspath $(BIN))/upstream
+
+.PHONY: upstream
+upstream: PACKAGES := ca-certificates procps busybox-static containerd crun etcd-server iproute2 iptables nftables bind9-dnsutils conntrack curl netcat-openbsd wget
+upstream: packages hyperkube
+	@$(call section,build the upstream suites)
+	bash e2e/kubernetes/upstream.sh $(UPSTREAM)
+
+# Several may run at once: one builds, and the others wait for it. FOCUS and SKIP are taken as they are, with any $ in them.
+.PHONY: test-upstream
+test-upstream: root ## Kubernetes' network suite and that of ClusterNetworkPolicy (NETWORK=macvlan, PROXY=nftables, SUITE=, FOCUS=, SKIP=, JOBS=8, AGAIN=1)
+	@mkdir -p $(UPSTREAM)
+	flock $(UPSTREAM) $(MAKE) upstream
+	$(call section,upstream suites)
+	cd e2e/kubernetes
+	exec $(UPSTREAM)/upstream.test -test.run '^TestUpstream$$' -programs $(UPSTREAM) -network $(or $(NETWORK),macvlan) -proxy $(or $(PROXY),nftables) \
+		-suite '$(SUITE)' -focus '$(value FOCUS)' -skip '$(value SKIP)' -jobs $(or $(JOBS),8) $(if $(AGAIN),-again)
 
 .PHONY: conformance
 conformance: PACKAGES := ca-certificates $(GUEST)

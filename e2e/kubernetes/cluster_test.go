@@ -3,6 +3,7 @@
 package kubernetes_test
 
 import (
+	"cmp"
 	"context"
 	"flag"
 	"fmt"
@@ -43,6 +44,20 @@ type cluster struct {
 	cp    *lab.Host
 	nodes []*node
 	api   *exec.Cmd
+	settings
+}
+
+// settings are how a cluster differs from the usual one.
+type settings struct {
+	// proxyMode is the mode of kube-proxy, if not nftables, and clusterCIDR its option of that name.
+	proxyMode, clusterCIDR string
+	// clusterDomain is the domain in which pods search for names.
+	clusterDomain string
+	// stacked puts the control plane on n1, as kubeadm does, so that the API server reaches pods. cp is then only a router.
+	stacked bool
+	// crowded is for hundreds of pods on few processors: containers start with crun, and Kubernetes notices changes no sooner
+	// than it does by default.
+	crowded bool
 }
 
 type node struct {
@@ -74,12 +89,19 @@ func newCluster(t testing.TB, more ...string) *cluster {
 // newBareCluster starts a cluster without a network for pods, so its nodes are not ready.
 func newBareCluster(t testing.TB, more ...string) *cluster {
 	t.Helper()
-	c := &cluster{t: t, dir: t.TempDir(), lab: lab.Test(t)}
+	return startCluster(t, settings{}, more...)
+}
+
+// startCluster starts a bare cluster with settings.
+func startCluster(t testing.TB, s settings, more ...string) *cluster {
+	t.Helper()
+	c := &cluster{t: t, dir: t.TempDir(), lab: lab.Test(t), settings: s}
+	t.Cleanup(c.removeCgroups) // after the end of the nodes
 	c.build()
 	ca := testutil.NewCA(t, c.dir, "ca")
 	user := func(file, name string, groups ...string) {
 		ca.Issue(t, name, groups...)
-		c.write(file, fmt.Sprintf(kubeconfig, "192.0.2.1", c.dir, name))
+		c.write(file, fmt.Sprintf(kubeconfig, c.apiAddress(), c.dir, name))
 	}
 	user("admin.kubeconfig", "admin", "system:masters")
 	user("controllers.kubeconfig", "system:kube-controller-manager")
@@ -91,6 +113,7 @@ func newBareCluster(t testing.TB, more ...string) *cluster {
 	names := append([]string{"n1", "n2"}, more...)
 	for i, name := range names {
 		n := &node{name: name, dir: filepath.Join(c.dir, name), address: netip.MustParseAddr(fmt.Sprintf("192.0.2.1%d", i+1))}
+		n.Host = c.host(n.name, n.address.String()+"/24", n.address6()+"/64")
 		c.must(os.MkdirAll(filepath.Join(n.dir, "root", "etc", "cni", "net.d"), 0o755))
 		user(name+"/kubelet.kubeconfig", "system:node:"+name, "system:nodes")
 		c.nodes = append(c.nodes, n)
@@ -176,26 +199,46 @@ func (c *cluster) kill(cmd *exec.Cmd) {
 
 func (c *cluster) program(name string) string { return filepath.Join(c.dir, "bin", name) }
 
+func (c *cluster) apiHost() *lab.Host {
+	if c.stacked {
+		return c.nodes[0].Host
+	}
+	return c.cp
+}
+
+func (c *cluster) apiAddress() string {
+	if c.stacked {
+		return "192.0.2.11"
+	}
+	return "192.0.2.1"
+}
+
 func (c *cluster) startControlPlane() {
 	c.t.Helper()
-	c.run(c.cp, "etcd", "--data-dir="+filepath.Join(c.dir, "etcd"), "--listen-client-urls=http://127.0.0.1:2379", "--advertise-client-urls=http://127.0.0.1:2379",
+	c.run(c.apiHost(), "etcd", "--data-dir="+filepath.Join(c.dir, "etcd"), "--listen-client-urls=http://127.0.0.1:2379", "--advertise-client-urls=http://127.0.0.1:2379",
 		"--listen-peer-urls=http://127.0.0.1:2380", "--initial-advertise-peer-urls=http://127.0.0.1:2380", "--initial-cluster=default=http://127.0.0.1:2380")
 	c.startAPI()
 	file := func(name string) string { return filepath.Join(c.dir, name) }
-	c.run(c.cp, c.program("kube-controller-manager"), "--kubeconfig="+file("controllers.kubeconfig"), "--root-ca-file="+file("certs/apiserver.crt"),
-		"--service-account-private-key-file="+file("service-accounts.key"), "--use-service-account-credentials", "--leader-elect=false", "--node-monitor-grace-period=10s")
-	c.run(c.cp, c.program("kube-scheduler"), "--kubeconfig="+file("scheduler.kubeconfig"), "--leader-elect=false")
+	grace := "10s"
+	if c.crowded {
+		grace = "5m"
+	}
+	c.run(c.apiHost(), c.program("kube-controller-manager"), "--kubeconfig="+file("controllers.kubeconfig"), "--root-ca-file="+file("certs/apiserver.crt"),
+		"--service-account-private-key-file="+file("service-accounts.key"), "--use-service-account-credentials", "--leader-elect=false", "--node-monitor-grace-period="+grace,
+		"--kube-api-qps=100")
+	c.run(c.apiHost(), c.program("kube-scheduler"), "--kubeconfig="+file("scheduler.kubeconfig"), "--leader-elect=false")
 }
 
 // startAPI starts the API server, and returns when it serves.
 func (c *cluster) startAPI() {
 	c.t.Helper()
 	file := func(name string) string { return filepath.Join(c.dir, name) }
-	c.api = c.run(c.cp, c.program("kube-apiserver"), "--etcd-servers=http://127.0.0.1:2379", "--advertise-address=192.0.2.1", "--cert-dir="+file("certs"),
+	c.api = c.run(c.apiHost(), c.program("kube-apiserver"), "--etcd-servers=http://127.0.0.1:2379", "--advertise-address="+c.apiAddress(), "--cert-dir="+file("certs"),
 		"--client-ca-file="+file("ca.pem"), "--authorization-mode=Node,RBAC", "--enable-admission-plugins=NodeRestriction",
 		"--kubelet-client-certificate="+file("admin.pem"), "--kubelet-client-key="+file("admin.key"), "--kubelet-preferred-address-types=InternalIP",
 		"--service-account-issuer=https://kubernetes.default.svc", "--service-account-key-file="+file("service-accounts.pem"),
-		"--service-account-signing-key-file="+file("service-accounts.key"), "--service-cluster-ip-range=10.96.0.0/16,fd00:96::/112", "--allow-privileged")
+		"--service-account-signing-key-file="+file("service-accounts.key"), "--service-cluster-ip-range=10.96.0.0/16,fd00:96::/112", "--allow-privileged",
+		fmt.Sprint("--enable-priority-and-fairness=", !c.crowded))
 	c.eventually("the API server serves", func() error {
 		_, err := c.try("get", "--raw", "/readyz")
 		return err
@@ -212,9 +255,6 @@ func (c *cluster) cutPower(n *node) {
 // startNode boots a node. Its files outlive a power cut.
 func (c *cluster) startNode(n *node) {
 	c.t.Helper()
-	if n.Host == nil {
-		n.Host = c.host(n.name, n.address.String()+"/24", n.address6()+"/64")
-	}
 	routes := []string{"route add default via 192.0.2.1"}
 	for i, other := range c.nodes {
 		if other != n {
@@ -226,10 +266,23 @@ func (c *cluster) startNode(n *node) {
 	c.must(err)
 	script, err := filepath.Abs("node.sh")
 	c.must(err)
-	c.t.Cleanup(func() { // after the end of the node
-		_ = exec.Command("find", "/sys/fs/cgroup", "-depth", "-type", "d", "-path", "*/underlay-test-"+n.name+"*", "-delete").Run()
-	})
-	n.init = c.run(n.Host, "unshare", "--mount", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc", "--propagation=private", "bash", script, n.name, n.address.String()+","+n.address6(), n.dir)
+	n.init = c.run(n.Host, "unshare", "--mount", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc", "--propagation=private",
+		"env", "CGROUP="+c.cgroup()+n.name, "PROXY_MODE="+cmp.Or(c.proxyMode, "nftables"), "CLUSTER_CIDR="+c.clusterCIDR,
+		"CLUSTER_DOMAIN="+c.clusterDomain, fmt.Sprint("CROWDED=", c.crowded), "bash", script, n.name, n.address.String()+","+n.address6(), n.dir)
+}
+
+// cgroup is how the names of the nodes' cgroups begin. Clusters that run at the same time have different ones.
+func (c *cluster) cgroup() string { return "underlay-test-" + c.lab.Name + "-" }
+
+// removeCgroups waits for the kernel to end the processes of the pods.
+func (c *cluster) removeCgroups() {
+	for range 100 {
+		if exec.Command("find", "/sys/fs/cgroup", "-ignore_readdir_race", "-depth", "-type", "d", "-path", "*/"+c.cgroup()+"*", "-delete").Run() == nil {
+			return
+		}
+		time.Sleep(200 * time.Millisecond)
+	}
+	c.t.Errorf("the cgroups %s* are left", c.cgroup())
 }
 
 // shell runs a script on a node, as its root.

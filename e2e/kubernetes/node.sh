@@ -1,7 +1,8 @@
 #!/bin/bash
 # A node of the test cluster: containerd, kubelet and kube-proxy in mount, PID and UTS namespaces of their own, inside the
 # network namespace that the caller is in. Usage: node.sh NAME ADDRESS FOLDER. FOLDER/../bin has the programs, FOLDER has the
-# kubeconfig of the kubelet and outlives a power cut, which is a SIGKILL of this process.
+# kubeconfig of the kubelet and outlives a power cut, which is a SIGKILL of this process. CGROUP names the cgroup of the
+# pods; PROXY_MODE, CLUSTER_CIDR, CLUSTER_DOMAIN and CROWDED are the settings of cluster_test.go.
 set -eu
 name=$1 address=$2 dir=$3
 bin=$(dirname "$dir")/bin
@@ -27,6 +28,13 @@ mkdir -p /run/netns /run/lock
 touch /run/xtables.lock
 mount -t bpf bpf /sys/fs/bpf
 
+runtime=runc status=2s sync=5s housekeeping=10s
+if $CROWDED; then
+	runtime=crun status=10s sync=1m housekeeping=1m
+	# crun refuses a machine that has controllers in both versions of cgroups.
+	! mountpoint -q /sys/fs/cgroup/unified || umount /sys/fs/cgroup/unified
+fi
+
 cat >"$dir/containerd.toml" <<-END
 	version = 2
 	oom_score = 0
@@ -37,6 +45,7 @@ cat >"$dir/containerd.toml" <<-END
 	  enable_unprivileged_ports = false
 	  [plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc]
 	    runtime_type = "io.containerd.runc.v2"
+	    options = {BinaryName = "$runtime"}
 	  [plugins."io.containerd.grpc.v1.cri".cni]
 	    max_conf_num = 1
 END
@@ -46,16 +55,17 @@ cat >"$dir/kubelet.yaml" <<-END
 	authentication: {anonymous: {enabled: false}, webhook: {enabled: false}, x509: {clientCAFile: $dir/../ca.pem}}
 	authorization: {mode: AlwaysAllow}
 	cgroupDriver: cgroupfs
-	cgroupRoot: /underlay-test-$name
+	cgroupRoot: /$CGROUP
 	failSwapOn: false
 	failCgroupV1: false
 	containerRuntimeEndpoint: unix:///run/containerd/containerd.sock
 	clusterDNS: [10.96.0.10]
+	clusterDomain: "$CLUSTER_DOMAIN"
 	resolvConf: $dir/resolv.conf
 	evictionHard: {memory.available: 50Mi, nodefs.available: 0%, imagefs.available: 0%, nodefs.inodesFree: 0%}
 	imageGCHighThresholdPercent: 100
-	nodeStatusUpdateFrequency: 2s
-	syncFrequency: 5s
+	nodeStatusUpdateFrequency: $status
+	syncFrequency: $sync
 	serializeImagePulls: false
 	maxPods: 250
 END
@@ -63,15 +73,16 @@ echo "nameserver 10.96.0.10" >"$dir/resolv.conf"
 cat >"$dir/proxy.yaml" <<-END
 	apiVersion: kubeproxy.config.k8s.io/v1alpha1
 	kind: KubeProxyConfiguration
-	mode: nftables
+	mode: $PROXY_MODE
+	clusterCIDR: "$CLUSTER_CIDR"
 	clientConnection: {kubeconfig: $dir/../proxy.kubeconfig}
 	hostnameOverride: $name
-	conntrack: {maxPerCore: 0, min: 0, tcpEstablishedTimeout: 0s, tcpCloseWaitTimeout: 0s}
+	conntrack: {maxPerCore: 0, min: 0}
 END
 for controller in /sys/fs/cgroup/*/; do
-	mkdir -p "$controller/underlay-test-$name" 2>/dev/null || continue
+	mkdir -p "$controller/$CGROUP" 2>/dev/null || continue
 	for key in cpuset.cpus cpuset.mems; do
-		[ ! -f "$controller/underlay-test-$name/$key" ] || cat "$controller/$key" >"$controller/underlay-test-$name/$key"
+		[ ! -f "$controller/$CGROUP/$key" ] || cat "$controller/$key" >"$controller/$CGROUP/$key"
 	done
 done
 
@@ -81,4 +92,5 @@ for image in "$bin"/images/*.tar; do
 	ctr --namespace k8s.io images import "$image" >/dev/null
 done
 "$bin/kube-proxy" --config "$dir/proxy.yaml" >>"$dir/kube-proxy.log" 2>&1 &
-exec "$bin/kubelet" --config "$dir/kubelet.yaml" --kubeconfig "$dir/kubelet.kubeconfig" --hostname-override "$name" --node-ip "$address" >>"$dir/kubelet.log" 2>&1
+exec "$bin/kubelet" --config "$dir/kubelet.yaml" --kubeconfig "$dir/kubelet.kubeconfig" --hostname-override "$name" --node-ip "$address" \
+	--housekeeping-interval "$housekeeping" >>"$dir/kubelet.log" 2>&1
