@@ -30,11 +30,7 @@ metadata: {name: lan}
 spec: {type: Macvlan, macvlan: {parent: eth1}, ipam: {pool: lan}, guard: {}, namespaceSelector: {}}
 `
 
-const tenants = `{apiVersion: v1, kind: Namespace, metadata: {name: blue, labels: {tenant: blue}}}
----
-{apiVersion: v1, kind: ServiceAccount, metadata: {namespace: blue, name: default}}
----
-apiVersion: v1
+const tenants = `apiVersion: v1
 kind: Pod
 metadata: {name: server, labels: {app: server}, annotations: {k8s.v1.cni.cncf.io/networks: lan}}
 spec: {nodeName: n1, terminationGracePeriodSeconds: 0, containers: [{name: server, image: "registry.test/server:1"}]}
@@ -63,6 +59,8 @@ func TestClusterNetworkPolicy(t *testing.T) {
 	c.install("primaryNetwork=pods")
 	c.apply(tenantNetworks)
 	c.kubectl("label", "namespace", "default", "tenant=red")
+	c.apply(`{apiVersion: v1, kind: Namespace, metadata: {name: blue, labels: {tenant: blue}}}`)
+	c.kubectl("wait", "--for=create", "--namespace=blue", "serviceaccount/default", "--timeout=60s")
 	c.apply(tenants)
 	c.kubectl("wait", "--for=condition=Ready", "--namespace=blue", "pod/client", "--timeout=180s")
 	lan := c.running("app=server", 1)[0].addresses[0]
