@@ -3,12 +3,14 @@
 package kubernetes_test
 
 import (
+	"context"
 	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"regexp"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 )
@@ -92,12 +94,29 @@ type upstreamCluster struct {
 	commit, versions string
 }
 
-func startUpstreamCluster(t *testing.T, nodes int, r results) *upstreamCluster {
+// interruptible is a test whose context also ends by a signal, so that nothing waits for a cluster that the signal has ended.
+type interruptible struct {
+	testing.TB
+	ctx context.Context
+}
+
+func (t interruptible) Context() context.Context { return t.ctx }
+
+func startUpstreamCluster(t testing.TB, nodes int, r results) *upstreamCluster {
 	t.Helper()
 	network := upstreamNetworks[*upstreamNetwork]
 	var more []string
 	for i := 3; i <= nodes; i++ {
 		more = append(more, fmt.Sprint("n", i))
+	}
+	// No other run builds a new image until the nodes have this one, and its commit is known.
+	lock, err := os.Open(*programs)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer lock.Close()
+	if err := syscall.Flock(int(lock.Fd()), syscall.LOCK_SH); err != nil {
+		t.Fatal(err)
 	}
 	c := &upstreamCluster{results: r, cluster: startCluster(t, settings{
 		proxyMode: *upstreamProxy, clusterCIDR: network.clusterCIDR, clusterDomain: "cluster.local", stacked: true, crowded: true,
@@ -108,6 +127,7 @@ func startUpstreamCluster(t *testing.T, nodes int, r results) *upstreamCluster {
 	c.commit = c.built("commit")
 	c.versions = strings.ReplaceAll(c.built("modules")+"\n"+c.built("coredns-version")+"\n"+strings.TrimSpace(c.shell(c.nodes[0],
 		`uname -sr; containerd --version | cut -d' ' -f1,3; crun --version | sed -n 's/ version//p' | head -1`)), "\n", ", ")
+	lock.Close()
 
 	images := likeAgnhost.FindAllString(c.built("image-names"), -1)
 	for i, n := range c.nodes {

@@ -109,7 +109,7 @@ func TestUpstream(t *testing.T) {
 		for nodes := range 7 {
 			if len(bySize[nodes]) > 0 && ctx.Err() == nil {
 				t.Run(fmt.Sprint(suite, " on ", nodes, " nodes"), func(t *testing.T) {
-					startUpstreamCluster(t, nodes, results).runSpecs(ctx, suite, bySize[nodes])
+					startUpstreamCluster(interruptible{t, ctx}, nodes, results).runSpecs(ctx, suite, bySize[nodes])
 				})
 			}
 		}
