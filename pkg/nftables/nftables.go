@@ -40,6 +40,9 @@ type Ruleset struct {
 	// ServiceAddresses are the part of Services that real machines may have, too. Packets to them that this host does not
 	// translate keep their source. The machine answers directly, so conntrack sees one direction only.
 	ServiceAddresses []netip.Prefix
+	// Guarded are the addresses of this host's containers with guard among ServiceClients. Their answers to translated connections come
+	// back to the host, so packets to them need no other source.
+	Guarded []netip.Addr
 	// HostShims lead to containers that reach this host at one address only. Packets that leave by a shim after DNAT get that
 	// address as their source. HostShims have an effect only with Services.
 	HostShims []HostShim

@@ -90,6 +90,14 @@ const allShown = `table inet underlay {
 		flags interval
 	}
 
+	set guarded4 {
+		type ipv4_addr
+	}
+
+	set guarded6 {
+		type ipv6_addr
+	}
+
 	set nodes4 {
 		type ipv4_addr
 		elements = { 192.0.2.1, 192.0.2.2 }
@@ -187,6 +195,8 @@ const allShown = `table inet underlay {
 		ct status dnat snat ip6 to oifname map @shims6 comment "translated, to a container, IPv6 #"
 		ct original ip daddr @services4 snat ip to oifname map @shims4 comment "to a Service, to a container #"
 		ct original ip6 daddr @services6 snat ip6 to oifname map @shims6 comment "to a Service, to a container, IPv6 #"
+		ct status dnat ip daddr @guarded4 accept comment "translated, to guard #"
+		ct status dnat ip6 daddr @guarded6 accept comment "translated, to guard, IPv6 #"
 		ip saddr @clients4 ct original ip daddr @services4 masquerade comment "to a Service #"
 		ip6 saddr @clients6 ct original ip6 daddr @services6 masquerade comment "to a Service, IPv6 #"
 	}

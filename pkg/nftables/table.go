@@ -46,7 +46,7 @@ func chains() []chain {
 	// Before the masquerading of others, whose choice of an address may be wrong.
 	services := chain{name: "services", kind: nftables.ChainTypeNAT, hook: unix.NF_INET_POST_ROUTING, priority: srcnat - early,
 		sets: []string{"services4", "services6", "clients4", "clients6", "published4", "published6", "shims4", "shims6",
-			"hairpins4", "hairpins6", "parents"}}
+			"hairpins4", "hairpins6", "parents", "guarded4", "guarded6"}}
 	untranslated := chain{name: "untranslated", kind: nftables.ChainTypeFilter, hook: unix.NF_INET_FORWARD, priority: filter - 2*early,
 		sets: []string{"clients4", "clients6", "published4", "published6"}}
 	input := chain{name: "input", kind: nftables.ChainTypeFilter, hook: unix.NF_INET_LOCAL_IN, priority: filter - early,
@@ -89,6 +89,10 @@ func chains() []chain {
 	})
 	both(&services, func(f ipFamily) rule {
 		return newRule("to a Service, to a container"+f.note, f.sentTo("services"), f.snatByInterface("shims"))
+	})
+	// The clients of the next rule include other machines on the subnet of the containers.
+	both(&services, func(f ipFamily) rule {
+		return f.rule("translated, to guard", isDNAT(), f.in(f.daddr, "guarded"), accept())
 	})
 	both(&services, func(f ipFamily) rule {
 		return f.rule("to a Service", f.in(f.saddr, "clients"), f.sentTo("services"), statement{&expr.Masq{}})
@@ -144,9 +148,9 @@ func sets() (all []set) {
 		s.Table, s.Name = inetTable(name), key
 		all = append(all, set{key, &s})
 	}
-	for _, name := range []string{"forward", "masquerade", "services", "clients", "published", "nodes", "vteps"} {
+	for _, name := range []string{"forward", "masquerade", "services", "clients", "published", "guarded", "nodes", "vteps"} {
 		for _, f := range []ipFamily{ipv4(), ipv6()} {
-			add(name+f.suffix, nftables.Set{KeyType: f.addrType, Interval: name != "nodes" && name != "vteps"})
+			add(name+f.suffix, nftables.Set{KeyType: f.addrType, Interval: !slices.Contains([]string{"guarded", "nodes", "vteps"}, name)})
 		}
 	}
 	all = append(all, portSet(), vniSet())
@@ -292,7 +296,7 @@ func (r Ruleset) elements() map[string][]nftables.SetElement {
 			}
 		}
 	}
-	for set, addrs := range map[string][]netip.Addr{"nodes": r.Nodes, "vteps": r.VTEPs} {
+	for set, addrs := range map[string][]netip.Addr{"guarded": r.Guarded, "nodes": r.Nodes, "vteps": r.VTEPs} {
 		for _, a := range addrs {
 			add(set+familyOf(a.Unmap()).suffix, nftables.SetElement{Key: a.Unmap().AsSlice()})
 		}

@@ -50,6 +50,8 @@ type Task struct {
 	running sync.WaitGroup
 	// masquerade is state.Firewall.Masquerade of the last rules.
 	masquerade map[string]bool
+	// guarded is Ruleset.Guarded of the last rules.
+	guarded []netip.Addr
 	// services is state.Firewall.Services of the last rules.
 	services map[string][]netip.Prefix
 	// forwards: the host forwards packets of containers, so chains of others matter. readAgain has them read.
@@ -81,7 +83,7 @@ func (t *Task) Schedule() state.Schedule {
 		On:      inputs | state.Attachments, Awaited: state.Attachments, MinInterval: 5 * time.Millisecond}
 }
 
-// inputs are the parts that rules depend on, beside the masqueraded networks.
+// inputs are the parts that rules depend on, beside the masqueraded networks and the guarded addresses.
 const inputs = state.Routed | state.Interfaces | state.ServiceParts | state.RoutingResult | state.SegmentsResult
 
 // Start implements state.Starter.
@@ -111,11 +113,13 @@ func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status,
 	chains, none := t.chains, t.noBlockingChains
 	t.mu.Unlock()
 	// Most containers change no rule, and the rules have the addresses of all nodes.
-	if masquerade := masqueraded(now); now.Changed.Has(inputs|state.Wake) || !maps.Equal(masquerade, t.masquerade) {
+	masquerade, guarded := masqueraded(now), guardedAddresses(topology.WithServices, now.Ledger.Attachments)
+	if now.Changed.Has(inputs|state.Wake) || !maps.Equal(masquerade, t.masquerade) || !slices.Equal(guarded, t.guarded) {
 		services := now.Services()
 		want := ruleset(now, masquerade)
 		addServices(&want, topology.WithServices, services, now.Host.HostState)
 		want.SkipForwardMark, t.masquerade, t.services = none, masquerade, services.Routes
+		want.Guarded, t.guarded = guarded, guarded
 		t.rules.apply(ctx, want)
 	}
 	out.Firewall = &state.Firewall{Masquerade: t.masquerade, Services: t.services}

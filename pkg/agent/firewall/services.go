@@ -4,6 +4,7 @@ import (
 	"net/netip"
 	"slices"
 
+	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/link"
 	"github.com/underlay-cni/underlay/pkg/nftables"
@@ -40,6 +41,16 @@ func addServices(r *nftables.Ruleset, networks []state.Network, services state.S
 			}
 		}
 	}
+}
+
+// guardedAddresses returns those of the attachments with guard on some networks.
+func guardedAddresses(networks []state.Network, attachments []ipam.AttachmentRecord) (out []netip.Addr) {
+	for _, a := range attachments {
+		if a.Shared.Guard && slices.ContainsFunc(networks, func(n state.Network) bool { return n.Name == a.Attachment.Network }) {
+			out = append(out, a.Addresses...)
+		}
+	}
+	return out
 }
 
 // hostAddrFor returns the address of an interface that its containers know: one in a subnet of theirs, if there is one. family is
