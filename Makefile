@@ -400,7 +400,8 @@ kubernetes: hyperkube
 	trap 'rm -rf "$$root"' EXIT
 	install -D /usr/bin/busybox $$root/bin/busybox
 	image() { go run ./conf/kubernetes/image -o $(KUBERNETES)/images/$$1.tar -ref $$2 -entrypoint "$$3" $$(go env GOARCH)=$$root; }
-	CGO_ENABLED=0 go build -o $$root/ ./e2e/kubernetes/server
+	CGO_ENABLED=0 go build -o $(KUBERNETES)/ ./e2e/kubernetes/server
+	cp $(KUBERNETES)/server $$root/
 	image pause registry.test/pause:1 '/bin/busybox sleep infinity'
 	image busybox registry.test/busybox:1 '/bin/busybox sh'
 	image server registry.test/server:1 /server

@@ -32,7 +32,8 @@ func TestBGP(t *testing.T) {
 	c.run(c.cp, "/usr/sbin/bird", "-f", "-c", file("bird.conf"), "-s", file("bird.ctl"), "-P", file("bird.pid"))
 
 	c.install("primaryNetwork=pods")
-	c.apply(fmt.Sprintf(primaryNetwork, "{mode: Routed, ipv4: {ranges: [{subnet: 10.71.0.0/16}]}, ipv6: {ranges: [{subnet: \"fd00:71::/64\"}]}}", "{type: HostGW, ipam: {pool: pods}, hostgw: {viaRouters: true}}"))
+	c.script(strings.Replace(unguarded(t, example(t, "hostgw")), "  type: HostGW\n", "  type: HostGW\n  hostgw: {viaRouters: true}\n", 1))
+	c.apply(workloads)
 	c.kubectl("rollout", "status", "deployment/server", "--timeout=180s")
 	c.kubectl("create", "secret", "generic", "bgp", "--namespace=underlay", "--from-literal=rack1=secret")
 	c.apply(fmt.Sprintf(bgpConfiguration, "2m"))

@@ -92,5 +92,6 @@ for image in "$bin"/images/*.tar; do
 	ctr --namespace k8s.io images import "$image" >/dev/null
 done
 "$bin/kube-proxy" --config "$dir/proxy.yaml" >>"$dir/kube-proxy.log" 2>&1 &
+echo $! >"$dir/kube-proxy.pid"
 exec "$bin/kubelet" --config "$dir/kubelet.yaml" --kubeconfig "$dir/kubelet.kubeconfig" --hostname-override "$name" --node-ip "$address" \
 	--housekeeping-interval "$housekeeping" >>"$dir/kubelet.log" 2>&1

@@ -29,17 +29,7 @@ import (
 	"github.com/underlay-cni/underlay/e2e/lab"
 )
 
-const policyNetworks = `apiVersion: underlay-cni.github.io/v1alpha1
-kind: IPPool
-metadata: {name: pods}
-spec: {mode: Routed, ipv4: {ranges: [{subnet: 10.71.0.0/16}]}, ipv6: {ranges: [{subnet: "fd00:71::/64"}]}}
----
-apiVersion: underlay-cni.github.io/v1alpha1
-kind: Network
-metadata: {name: pods}
-spec: {type: HostGW, ipam: {pool: pods}, guard: {}}
----
-apiVersion: underlay-cni.github.io/v1alpha1
+const secondaryNetwork = `apiVersion: underlay-cni.github.io/v1alpha1
 kind: IPPool
 metadata: {name: lan}
 spec: {ipv4: {ranges: [{subnet: 198.51.100.0/24, gateway: 198.51.100.1}]}, ipv6: {ranges: [{subnet: "2001:db8:51::/64", gateway: "2001:db8:51::1"}]}}
@@ -84,6 +74,7 @@ type policyPod struct {
 	labels    map[string]string
 	http      *http.Client        // from its node, which policies do not keep out
 	addresses map[string][]string // by network: IPv4 and IPv6
+	service   []string            // cluster IPs of a Service that leads to its primary interface alone: IPv4 and IPv6
 }
 
 // policyNetwork is a network of all pods, and the kind of policies that applies to it.
@@ -92,6 +83,7 @@ type policyNetwork struct {
 	name     string
 	resource schema.GroupVersionResource
 	kind     string
+	services bool                      // whether Services lead to it
 	ipv6     bool                      // in the present case
 	policies map[string]map[string]any // specifications, by namespace and name
 	// openPort is the port that the policy in the namespace marker allows.
@@ -104,44 +96,54 @@ const policyLimit = 30 * time.Second
 var (
 	namespaceResource = schema.GroupVersionResource{Version: "v1", Resource: "namespaces"}
 	podResource       = schema.GroupVersionResource{Version: "v1", Resource: "pods"}
+	serviceResource   = schema.GroupVersionResource{Version: "v1", Resource: "services"}
+	sliceResource     = schema.GroupVersionResource{Group: "discovery.k8s.io", Version: "v1", Resource: "endpointslices"}
 )
 
-// TestPolicies: all cases of the project cyclonus hold: NetworkPolicies on the primary network of pods, and at the same time
-// MultiNetworkPolicies on a macvlan network. The two are at different cases, so a policy that applies to the wrong network is found. One
-// of them has a case with IPv4, the other with IPv6.
+// TestPolicies: all cases of the project cyclonus hold for NetworkPolicies on the primary network of pods, by the addresses of pods and
+// through Services. Beside hostgw, they hold at the same time for MultiNetworkPolicies on a macvlan network. The two are at different
+// cases, so a policy that applies to the wrong network is found. Each case runs with IPv4 on one network, and with IPv6 on another.
 func TestPolicies(t *testing.T) {
-	s := newPolicySuite(t)
-	networks := []*policyNetwork{
-		{name: "pods", kind: "NetworkPolicy", resource: schema.GroupVersionResource{Group: "networking.k8s.io", Version: "v1", Resource: "networkpolicies"}},
-		{name: "lan", kind: "MultiNetworkPolicy", resource: schema.GroupVersionResource{Group: "k8s.cni.cncf.io", Version: "v1beta1", Resource: "multi-networkpolicies"}},
+	primary := policyNetwork{name: "pods", kind: "NetworkPolicy", services: true,
+		resource: schema.GroupVersionResource{Group: "networking.k8s.io", Version: "v1", Resource: "networkpolicies"}}
+	secondary := policyNetwork{name: "lan", kind: "MultiNetworkPolicy",
+		resource: schema.GroupVersionResource{Group: "k8s.cni.cncf.io", Version: "v1beta1", Resource: "multi-networkpolicies"}}
+	t.Run("hostgw", func(t *testing.T) {
+		s := newPolicySuite(t, "hostgw")
+		s.testCases(t, primary, false)
+		s.testCases(t, secondary, true)
+	})
+	t.Run("macvlan", func(t *testing.T) { newPolicySuite(t, "macvlan").testCases(t, primary, true) })
+}
+
+// testCases runs all cases on a network, in a parallel subtest. Every other case has IPv6. With opposite, the other ones do, and the order
+// is reversed.
+func (s *policySuite) testCases(t *testing.T, n policyNetwork, opposite bool) {
+	n.policySuite, n.policies, n.openPort = s, make(map[string]map[string]any), 80
+	cases, ipv6 := n.cases(false), n.cases(true)
+	for k := range cases {
+		if (k%2 == 1) == opposite {
+			cases[k] = ipv6[k]
+		}
 	}
-	for i, n := range networks {
-		n.policySuite, n.policies, n.openPort = s, make(map[string]map[string]any), 80
-		cases, ipv6 := n.cases(false), n.cases(true)
-		for k := range cases {
-			if k%2 == i {
-				cases[k] = ipv6[k]
+	if opposite {
+		slices.Reverse(cases)
+	}
+	open := policyCase{Name: "none", Steps: []policyStep{s.start}}
+	t.Run(n.kind, func(t *testing.T) {
+		t.Parallel()
+		n.test(t, open)
+		t.Run("standing connections", n.testStanding)
+		failed := 0
+		for _, c := range append(cases, open) {
+			if !t.Run(c.Name, func(t *testing.T) { n.test(t, c) }) {
+				failed++
+			}
+			if failed == 5 { // each takes long
+				t.Fatal("the other cases are not tested")
 			}
 		}
-		if i > 0 {
-			slices.Reverse(cases)
-		}
-		open := policyCase{Name: "none", Steps: []policyStep{s.start}}
-		t.Run(n.kind, func(t *testing.T) {
-			t.Parallel()
-			n.test(t, open)
-			t.Run("standing connections", n.testStanding)
-			failed := 0
-			for _, c := range append(cases, open) {
-				if !t.Run(c.Name, func(t *testing.T) { n.test(t, c) }) {
-					failed++
-				}
-				if failed == 5 { // each takes long
-					t.Fatal("the other cases are not tested")
-				}
-			}
-		})
-	}
+	})
 }
 
 const dnsPolicy = `apiVersion: networking.k8s.io/v1
@@ -169,12 +171,13 @@ metadata: {name: self, labels: {app: self}}
 spec: {terminationGracePeriodSeconds: 0, containers: [{name: server, image: "registry.test/server:1"}]}
 `
 
-// TestServicePolicy: a policy that allows the pods behind a Service also allows the Service. A pod that accepts no connections reaches itself by
-// its Service.
+// TestServicePolicy: on hostgw, policies decide on the pod behind a Service, in both modes of kube-proxy. A pod that accepts no connections
+// reaches itself by its Service.
 func TestServicePolicy(t *testing.T) {
 	c := newBareCluster(t)
 	c.install("primaryNetwork=pods")
-	c.apply(fmt.Sprintf(primaryNetwork, "{mode: Routed, ipv4: {ranges: [{subnet: 10.71.0.0/16}]}}", "{type: HostGW, ipam: {pool: pods}, guard: {}}"))
+	c.script(example(t, "hostgw"))
+	c.apply(workloads)
 	c.checkServicePolicy()
 	c.apply(selfPolicy)
 	c.kubectl("wait", "--for=condition=Ready", "pod/self", "--timeout=60s")
@@ -186,6 +189,10 @@ func TestServicePolicy(t *testing.T) {
 		}
 		return err
 	})
+	w := c.newWays(routed)
+	w.checkPolicies()
+	w.checkRestart(proxy{"iptables", "10.71.0.0/16,fd00:71::/64"})
+	w.checkPolicies()
 }
 
 // checkServicePolicy: a pod that may only send DNS queries to some pods resolves names by their Service. It does not reach the Service of
@@ -215,11 +222,12 @@ func (c *cluster) checkServicePolicy() {
 }
 
 // newPolicySuite starts a cluster with the pods a, b and c in each of the namespaces x, y and z, and one on each node in the namespace
-// marker.
-func newPolicySuite(t *testing.T) *policySuite {
+// marker. kind is the type of the primary network.
+func newPolicySuite(t *testing.T, kind string) *policySuite {
 	c := newBareCluster(t)
 	c.install("primaryNetwork=pods")
-	c.apply(policyNetworks)
+	c.script(example(t, kind))
+	c.apply(secondaryNetwork)
 	s := &policySuite{cluster: c, namespaces: make(map[string]map[string]string), pods: make(map[string]*policyPod)}
 	config, err := clientcmd.BuildConfigFromFlags("", filepath.Join(c.dir, "admin.kubeconfig"))
 	c.must(err)
@@ -353,8 +361,10 @@ func (n *policyNetwork) cases(ipv6 bool) (cases []policyCase) {
 }
 
 // address returns that of a pod on the network, in the family of the present case.
-func (n *policyNetwork) address(pod string) string {
-	addresses := n.pods[pod].addresses[n.name]
+func (n *policyNetwork) address(pod string) string { return n.ofFamily(n.pods[pod].addresses[n.name]) }
+
+// ofFamily chooses between an IPv4 and an IPv6 address, as the present case says.
+func (n *policyNetwork) ofFamily(addresses []string) string {
 	if n.ipv6 {
 		return addresses[1]
 	}
@@ -437,6 +447,9 @@ func (s *policySuite) sync(ctx context.Context, want policyStep) error {
 		if err := s.await(ctx, name); err != nil {
 			return err
 		}
+		if err := s.expose(ctx, name); err != nil {
+			return err
+		}
 	}
 	return nil
 }
@@ -511,6 +524,40 @@ func (s *policySuite) await(ctx context.Context, name string) error {
 		_, err = s.probe(ctx, name, nil, 0)
 		return err
 	})
+}
+
+// expose gives a pod its Service, which a later pod of the same name takes over. The Service has no selector, since cases replace the labels
+// of pods.
+func (s *policySuite) expose(ctx context.Context, pod string) error {
+	name := strings.ReplaceAll(pod, "/", "-")
+	var ports []any
+	for _, port := range []int64{80, 81} {
+		for _, protocol := range []string{"TCP", "UDP", "SCTP"} {
+			ports = append(ports, map[string]any{"port": port, "protocol": protocol, "name": fmt.Sprint(strings.ToLower(protocol), port)})
+		}
+	}
+	apply := func(resource schema.GroupVersionResource, kind, name string, fields map[string]any) (*unstructured.Unstructured, error) {
+		o := &unstructured.Unstructured{Object: fields}
+		o.SetGroupVersionKind(resource.GroupVersion().WithKind(kind))
+		o.SetName(name)
+		return s.client.Resource(resource).Namespace("default").Apply(ctx, name, o, metav1.ApplyOptions{FieldManager: "test"})
+	}
+	families := []string{"IPv4", "IPv6"}
+	for i, family := range families {
+		_, err := apply(sliceResource, "EndpointSlice", name+"-"+strings.ToLower(family), map[string]any{
+			"metadata":    map[string]any{"labels": map[string]any{"kubernetes.io/service-name": name}},
+			"addressType": family, "ports": ports, "endpoints": []any{map[string]any{"addresses": s.pods[pod].addresses["pods"][i : i+1]}},
+		})
+		if err != nil {
+			return err
+		}
+	}
+	service, err := apply(serviceResource, "Service", name, map[string]any{"spec": map[string]any{"ipFamilyPolicy": "RequireDualStack", "ipFamilies": families, "ports": ports}})
+	if err != nil {
+		return err
+	}
+	s.pods[pod].service, _, err = unstructured.NestedStringSlice(service.Object, "spec", "clusterIPs")
+	return err
 }
 
 // apply makes the policies of the network equal to want, and returns when the agents of both nodes have processed them.
@@ -589,13 +636,22 @@ func (n *policyNetwork) compare(ctx context.Context, step policyStep) error {
 			}
 			return out
 		}
-		want := slices.Sorted(slices.Values(step.Denied))
+		want := slices.Clone(step.Denied)
+		if n.services {
+			for _, c := range step.Denied {
+				want = append(want, c+byService)
+			}
+		}
+		slices.Sort(want)
 		if allowed, surplus := missing(denied, want), missing(want, denied); len(allowed)+len(surplus) > 0 {
 			return fmt.Errorf("allowed, but should be denied: %q; denied, but should be allowed: %q", allowed, surplus)
 		}
 		return nil
 	})
 }
+
+// byService ends the name of a connection that goes to the Service of a pod.
+const byService = " by Service"
 
 // denied returns the connections between the pods of a step that get no answer, sorted.
 func (n *policyNetwork) denied(ctx context.Context, step policyStep, timeout time.Duration) (denied []string, err error) {
@@ -611,8 +667,13 @@ func (n *policyNetwork) denied(ctx context.Context, step policyStep, timeout tim
 			}
 			for _, protocol := range []string{"tcp", "udp", "sctp"} {
 				for _, port := range []string{"80", "81"} {
-					connections = append(connections, strings.Join([]string{from, to, protocol, port}, " "))
+					name := strings.Join([]string{from, to, protocol, port}, " ")
+					connections = append(connections, name)
 					targets = append(targets, protocol+" "+net.JoinHostPort(n.address(to), port))
+					if n.services {
+						connections = append(connections, name+byService)
+						targets = append(targets, protocol+" "+net.JoinHostPort(n.ofFamily(n.pods[to].service), port))
+					}
 				}
 			}
 		}

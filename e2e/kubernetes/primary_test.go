@@ -8,17 +8,8 @@ import (
 	"testing"
 )
 
-const primaryNetwork = `apiVersion: underlay-cni.github.io/v1alpha1
-kind: IPPool
-metadata: {name: pods}
-spec: %s
----
-apiVersion: underlay-cni.github.io/v1alpha1
-kind: Network
-metadata: {name: pods}
-spec: %s
----
-apiVersion: apps/v1
+// workloads run on the primary network.
+const workloads = `apiVersion: apps/v1
 kind: Deployment
 metadata: {name: server}
 spec:
@@ -68,16 +59,42 @@ metadata: {name: probed, annotations: {k8s.v1.cni.cncf.io/networks: lan}}
 spec: {terminationGracePeriodSeconds: 0, containers: [{name: server, image: "registry.test/server:1", readinessProbe: {httpGet: {port: 80}, periodSeconds: 1}}]}
 `
 
+// example returns the commands by which the guide creates the primary network of a type, with guard.
+func example(t *testing.T, kind string) string {
+	t.Helper()
+	return commands(t, "conf/docs/guides/choose-a-network.md", "## "+kind, "sh")
+}
+
+// unguarded returns an example without guard.
+func unguarded(t *testing.T, example string) string {
+	t.Helper()
+	before, after, ok := strings.Cut(example, "  guard: {}\n")
+	if !ok {
+		t.Fatalf("no guard in\n%s", example)
+	}
+	return before + after
+}
+
 // TestPrimary: underlay is the primary network of pods. Services, DNS, NodePort, hostPort, probes and both address families work.
+// TestServicePolicy has hostgw with guard.
 func TestPrimary(t *testing.T) {
-	for _, kind := range []string{"HostGW", "VXLAN"} {
-		t.Run(strings.ToLower(kind), func(t *testing.T) {
-			c := testPrimary(t, `{mode: Routed, ipv4: {ranges: [{subnet: 10.71.0.0/16}]}, ipv6: {ranges: [{subnet: "fd00:71::/64"}]}}`, fmt.Sprintf("{type: %s, ipam: {pool: pods}}", kind),
+	for _, tt := range []struct {
+		kind, network string
+		guard         bool
+	}{
+		{"HostGW", unguarded(t, example(t, "hostgw")), false},
+		{"VXLAN", example(t, "vxlan"), true},
+	} {
+		t.Run(strings.ToLower(tt.kind), func(t *testing.T) {
+			c := testPrimary(t, tt.network,
 				fmt.Sprintf(otherPool, "{namespaceSelector: {}, mode: Routed, ipv4: {ranges: [{subnet: 10.72.0.0/16}]}}", fmt.Sprintf(`apiVersion: underlay-cni.github.io/v1alpha1
 kind: Network
 metadata: {name: more}
 spec: {type: %s, ipam: {pool: more}}
----`, kind)), "10.72.")
+---`, tt.kind)), "10.72.")
+			if tt.guard {
+				c.newWays(routed).checkPolicies()
+			}
 			// The kubelet probes a pod that has another interface on the network of the nodes.
 			c.apply(probed)
 			c.kubectl("wait", "--for=condition=Ready", "pod/probed", "--timeout=60s")
@@ -85,19 +102,38 @@ spec: {type: %s, ipam: {pool: more}}
 	}
 }
 
-// TestServices: the same works if pods have only an interface on the network of their node, with an address there.
+// TestServices: the same works if pods have only an interface on the network of their node, with an address there. They reach Service
+// addresses that are added while they run. With guard, servers see their clients, whatever kube-proxy's mode and clusterCIDR are.
 func TestServices(t *testing.T) {
-	const pool = `{routes: [{dst: 0.0.0.0/0}], ipv4: {ranges: [{subnet: 192.0.2.0/24, start: 192.0.2.100, end: 192.0.2.199, gateway: 192.0.2.1}]},
-  ipv6: {ranges: [{subnet: "2001:db8::/64", start: "2001:db8::1000", end: "2001:db8::1fff", gateway: "2001:db8::1"}]}}`
-	for _, guard := range []string{"", ", guard: {}"} {
-		t.Run(fmt.Sprint("guard ", guard != ""), func(t *testing.T) {
-			c := testPrimary(t, pool, `{type: Macvlan, macvlan: {parent: eth1}, ipam: {pool: pods}`+guard+"}",
-				fmt.Sprintf(otherPool, "{namespaceSelector: {}, routes: [{dst: 0.0.0.0/0}], ipv4: {ranges: [{subnet: 192.0.2.0/24, start: 192.0.2.200, end: 192.0.2.209, gateway: 192.0.2.1}]}}", ""), "192.0.2.20")
-			if guard != "" {
-				c.checkServicePolicy()
-			}
-		})
+	start := func(t *testing.T, network string) *cluster {
+		return testPrimary(t, network, fmt.Sprintf(otherPool,
+			"{namespaceSelector: {}, routes: [{dst: 0.0.0.0/0}], ipv4: {ranges: [{subnet: 192.0.2.0/24, start: 192.0.2.200, end: 192.0.2.209, gateway: 192.0.2.1}]}}", ""), "192.0.2.20")
 	}
+	t.Run("macvlan without guard", func(t *testing.T) {
+		c := start(t, unguarded(t, example(t, "macvlan")))
+		c.newWays(onParent).checkNewAddresses()
+		c.checkClientAddress("False Masqueraded")
+	})
+	t.Run("macvlan", func(t *testing.T) {
+		c := start(t, example(t, "macvlan"))
+		w := c.newWays(guardedOnParent)
+		w.checkNewAddresses()
+		c.checkClientAddress("True Preserved")
+		w.checkPolicies()
+		const others = "10.244.0.0/16,fd00:244::/56" // kube-proxy masquerades clients outside of these
+		for _, p := range []proxy{{"nftables", others}, {"iptables", others}, {"iptables", ""}} {
+			w.checkRestart(p)
+			w.checkPolicies()
+		}
+		c.checkServicePolicy()
+	})
+	t.Run("ipvlan", func(t *testing.T) {
+		c := start(t, example(t, "ipvlan"))
+		w := c.newWays(guardedOnParent)
+		w.checkNewAddresses()
+		c.checkClientAddress("True Preserved")
+		w.checkPolicies()
+	})
 }
 
 // otherPool is a second pool, with its network if it is a routed one, and a pod that chooses it.
@@ -129,12 +165,13 @@ func (c *cluster) checkOtherPool(documents, prefix, other string) {
 	}
 }
 
-func testPrimary(t *testing.T, pool, network, more, prefix string) *cluster {
+func testPrimary(t *testing.T, network, more, prefix string) *cluster {
 	c := newBareCluster(t)
 	c.install("primaryNetwork=pods")
 	// As Calico does when it stops.
 	c.kubectl("patch", "node", "n1", "--subresource=status", `--patch={"status": {"conditions": [{"type": "NetworkUnavailable", "status": "True", "reason": "CalicoIsDown"}]}}`)
-	c.apply(fmt.Sprintf(primaryNetwork, pool, network))
+	c.script(network)
+	c.apply(workloads)
 	c.kubectl("wait", "--for=condition=Ready", "node", "--all", "--timeout=180s")
 	c.kubectl("rollout", "status", "deployment/server", "--timeout=180s")
 	c.kubectl("rollout", "status", "daemonset/port", "--timeout=180s")

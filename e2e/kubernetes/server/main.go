@@ -1,67 +1,51 @@
-// Command server is what the pods of tests run: HTTP on the ports 80 and 81, which answers with the name of the pod and the address of
-// the client, UDP and SCTP on the same ports, and DNS on port 53, which has the address 192.0.2.53 for every name. A request to /probe has
-// it look which other servers it reaches. With URLs as arguments it is a client, which prints each answer on a line; an argument without a
-// scheme is a name to look up.
+// Command server is what the pods of tests run. At the ports 80 and 81, it answers HTTP and UDP with the name of the pod and the address of
+// the client, and it answers SCTP. DNS on port 53 has the address 192.0.2.53 for every name. A request to /probe has it look which other
+// servers it reaches. With arguments it is a client; see client.
 package main
 
 import (
-	"crypto/tls"
+	"flag"
 	"fmt"
-	"io"
 	"log"
 	"net"
 	"net/http"
 	"os"
-	"strings"
 	"time"
 
 	"golang.org/x/net/dns/dnsmessage"
 )
 
 func main() {
-	if len(os.Args) > 1 {
-		for _, arg := range os.Args[1:] {
-			fmt.Println(arg, strings.TrimSpace(get(arg)))
-		}
+	var c client
+	flag.DurationVar(&c.timeout, "timeout", 5*time.Second, "how long the client waits for answers")
+	flag.IntVar(&c.port, "port", 0, "source port of the client for UDP (default: any)")
+	address := flag.String("listen", "", "address of the server for HTTP and UDP (default: all)")
+	flag.Parse()
+	if flag.NArg() > 0 {
+		c.print(flag.Args())
 		return
 	}
 	name, err := os.Hostname()
 	if err != nil {
 		log.Fatal(err)
 	}
-	http.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
-		host, _, _ := net.SplitHostPort(r.RemoteAddr)
-		fmt.Fprintln(w, name, host)
-	})
+	http.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) { fmt.Fprint(w, greeting(name, r.RemoteAddr)) })
 	http.HandleFunc("/probe", serveProbe)
 	http.HandleFunc("/stream", serveStream)
 	http.HandleFunc("/relay", serveRelay)
-	go func() { log.Fatal(serveDNS()) }()
+	for _, port := range []string{"80", "81"} {
+		go func() { log.Fatal(serveUDP(name, net.JoinHostPort(*address, port))) }()
+		go func() { log.Fatal(http.ListenAndServe(net.JoinHostPort(*address, port), nil)) }()
+	}
 	go func() { log.Fatal(serveSCTP("ip4:132", 80, 81)) }()
 	go func() { log.Fatal(serveSCTP("ip6:132", 80, 81)) }()
-	go func() { log.Fatal(serveUDP(":80")) }()
-	go func() { log.Fatal(serveUDP(":81")) }()
-	go func() { log.Fatal(http.ListenAndServe(":81", nil)) }()
-	log.Fatal(http.ListenAndServe(":80", nil))
+	log.Fatal(serveDNS())
 }
 
-func get(arg string) string {
-	if !strings.Contains(arg, "://") {
-		addresses, err := net.LookupHost(arg)
-		return fmt.Sprint(addresses, err)
-	}
-	// The certificate of the API server does not matter here.
-	client := http.Client{Timeout: 5 * time.Second, Transport: &http.Transport{TLSClientConfig: &tls.Config{InsecureSkipVerify: true}}}
-	r, err := client.Get(arg)
-	if err != nil {
-		return err.Error()
-	}
-	defer r.Body.Close()
-	text, err := io.ReadAll(r.Body)
-	if err != nil {
-		return err.Error()
-	}
-	return string(text)
+// greeting is the answer of the server with a name to a client, which is an address with a port.
+func greeting(name, client string) string {
+	host, _, _ := net.SplitHostPort(client)
+	return fmt.Sprintln(name, host)
 }
 
 func serveDNS() error {

@@ -81,17 +81,16 @@ func serveRelay(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-func serveUDP(address string) error {
+func serveUDP(name, address string) error {
 	c, err := net.ListenPacket("udp", address)
 	if err != nil {
 		return err
 	}
 	for {
-		packet := make([]byte, 1500)
-		n, from, err := c.ReadFrom(packet)
+		_, from, err := c.ReadFrom(make([]byte, 1))
 		if err != nil {
 			return err
 		}
-		_, _ = c.WriteTo(packet[:n], from)
+		_, _ = c.WriteTo([]byte(greeting(name, from.String())), from)
 	}
 }
