@@ -416,8 +416,8 @@ SEC("tc") int from_container(struct __sk_buff *skb)
 	__u32 target = port_of(skb, endpoint, index, &packet);
 	if (endpoint->flags & POLICIES && packet.transport)
 		reason = check_policy(skb, endpoint, index, &packet, EGRESS);
-	if (packet.via_host && packet.transport && endpoint->flags & EGRESS_POLICY && !is_own(skb, endpoint, index, &packet.source) &&
-	    !note_sender(endpoint, index, &packet.source))
+	bool may_enter_host = target == HOST || target == SIBLING || target == ALL; // a sibling may be a link of the host
+	if (may_enter_host && packet.transport && endpoint->flags & EGRESS_POLICY && !note_sender(endpoint, index, &packet))
 		reason = SOURCE_ADDRESS;
 	bool undecided = reason == POLICY && packet.via_host;
 	if (undecided)
@@ -426,7 +426,7 @@ SEC("tc") int from_container(struct __sk_buff *skb)
 		reason = RATE;
 	if (reason != PASS)
 		return drop(index, reason);
-	if (!endpoint->parent || target == HOST)
+	if (may_enter_host)
 		skb->tc_index = tag_of(index);
 	if (!endpoint->parent)
 		return TC_ACT_UNSPEC;
@@ -494,6 +494,7 @@ SEC("tc") int from_network(struct __sk_buff *skb)
 		skb->mark = 0;
 		return TC_ACT_UNSPEC;
 	}
+	skb->tc_index = 0; // an ipvlan link without guard can send with the tag of a container
 	if (has_vlan(skb) || !load(skb, 0, &packet.ethernet, ETH_HLEN))
 		return TC_ACT_UNSPEC;
 	__u32 target = is_broadcast(&packet) ? ALL : find_mac(parent, &packet.ethernet.destination);

@@ -12,19 +12,21 @@
 
 #include "policy.h"
 
-// note_sender lets after_nat know a container by one of its allowedAddresses. It returns false if the address is that of another
-// container, whose policies would apply.
-__noinline bool note_sender(const struct endpoint *endpoint, __u32 index, const struct address *source)
+// note_sender lets after_nat know a container by its tag. The source is not enough: containers can share allowedAddresses, and the
+// packet may enter the host by another link on the parent. It returns false if another container has the entry.
+__noinline bool note_sender(const struct endpoint *endpoint, __u32 index, const struct packet *packet)
 {
-	if (!endpoint || !source)
+	if (!endpoint || !packet)
 		return false;
-	struct address_key key = {endpoint->parent ?: endpoint->bridge, *source};
-	if (!key.scope || !counter(HOOK))
+	if (!(endpoint->parent | endpoint->bridge) || !counter(HOOK))
 		return true;
-	if (bpf_map_lookup_elem(&addresses, &key))
-		return false;
+	struct address_key key = {tag_of(index)};
+	if (has_address(endpoint, &packet->source))
+		key.address = packet->source;
 	__u32 *known = bpf_map_lookup_elem(&senders, &key);
-	return (known && *known == index) || !bpf_map_update_elem(&senders, &key, &index, BPF_ANY);
+	if (known && *known == index)
+		return true;
+	return !(known && bpf_map_lookup_elem(&endpoints, known)) && !bpf_map_update_elem(&senders, &key, &index, BPF_ANY);
 }
 
 // leave_to_hook returns PASS if after_nat decides on a packet for the host that check_policy has refused.
@@ -54,7 +56,7 @@ __noinline enum reason leave_to_hook(struct __sk_buff *skb, const struct endpoin
 }
 
 struct nf_hook_state {
-	__u8 pf;
+	__u8 hook, pf;
 } KERNEL;
 struct bpf_nf_ctx {
 	struct nf_hook_state *state;
@@ -69,8 +71,8 @@ struct inet_skb_parm {
 
 extern int bpf_dynptr_from_skb(struct __sk_buff *, __u64, struct bpf_dynptr *) __ksym __weak;
 
-// read_packet is parse for netfilter, whose programs have other means to read a packet. That begins with its IP header.
-static __always_inline bool read_packet(struct sk_buff *skb, bool ipv6, struct packet *packet)
+// read_packet is parse for netfilter, whose programs have other means to read a packet. That has its IP header at 0.
+static __always_inline bool read_packet(struct sk_buff *skb, __u32 offset, bool ipv6, struct packet *packet)
 {
 	struct bpf_dynptr data;
 	if (bpf_dynptr_from_skb((void *)skb, 0, &data))
@@ -80,9 +82,9 @@ static __always_inline bool read_packet(struct sk_buff *skb, bool ipv6, struct p
 			struct ipv6_header fixed;
 			struct address source, destination;
 		} h;
-		if (bpf_dynptr_read(&h, sizeof h, &data, 0, 0))
+		if (bpf_dynptr_read(&h, sizeof h, &data, offset, 0))
 			return false;
-		*packet = (struct packet){h.source, h.destination, .protocol = h.fixed.next_header, .transport = sizeof h};
+		*packet = (struct packet){h.source, h.destination, .protocol = h.fixed.next_header, .transport = offset + sizeof h};
 #pragma unroll
 		for (int i = 0; i < MAX_EXTENSIONS; i++) {
 			struct ipv6_extension x;
@@ -91,9 +93,9 @@ static __always_inline bool read_packet(struct sk_buff *skb, bool ipv6, struct p
 		}
 	} else {
 		struct ipv4_header h;
-		if (bpf_dynptr_read(&h, sizeof h, &data, 0, 0))
+		if (bpf_dynptr_read(&h, sizeof h, &data, offset, 0))
 			return false;
-		read_ipv4(&h, 0, packet);
+		read_ipv4(&h, offset, packet);
 	}
 	if (packet->fragment == LATER)
 		return true;
@@ -111,12 +113,18 @@ __noinline __u32 sender_at(__u32 interface, const struct address *source, __u32 
 	struct endpoint *endpoint = bpf_map_lookup_elem(&endpoints, &interface);
 	if (endpoint) // with another source, it is a packet of IPsec around that of the container
 		return may_use(endpoint, interface, source, false) ? interface : 0;
-	struct address_key key = {interface, *source};
-	__u32 *index = bpf_map_lookup_elem(&addresses, &key);
+	struct address_key key = {tag, *source};
+	__u32 *index = tag ? bpf_map_lookup_elem(&senders, &key) : 0;
 	if (index)
 		return *index;
+	key.address = (struct address){};
 	index = tag ? bpf_map_lookup_elem(&senders, &key) : 0;
-	return index && tag == tag_of(*index) ? *index : 0; // else another machine has the address by now
+	endpoint = index ? bpf_map_lookup_elem(&endpoints, index) : 0;
+	if (endpoint && (is_link_local(source) || may_use(endpoint, *index, source, false)))
+		return *index;
+	key = (struct address_key){interface, *source}; // a router may have returned the packet
+	index = bpf_map_lookup_elem(&addresses, &key);
+	return index ? *index : 0;
 }
 
 // may_reach is may_begin for the destination of a packet in netfilter. direction is EGRESS, and may have SOME_RULE.
@@ -132,8 +140,9 @@ __noinline bool may_reach(const struct endpoint *endpoint, const struct packet *
 	return rules_allow(endpoint->policy, number, direction, packet->protocol, packet->destination_port);
 }
 
-// admits decides on a packet with ports that a container has sent as c.
-__noinline bool admits(const struct endpoint *endpoint, __u32 index, const struct packet *packet, const struct connection *c)
+// admits decides on a packet with ports that a container has sent as c. unasked: it is for the host, and conntrack knows that
+// no process there has sent first.
+__noinline bool admits(const struct endpoint *endpoint, __u32 index, const struct packet *packet, const struct connection *c, bool unasked)
 {
 	if (!endpoint || !packet || !c)
 		return false;
@@ -145,18 +154,34 @@ __noinline bool admits(const struct endpoint *endpoint, __u32 index, const struc
 	struct flow_state *state = flow && !flow->state.undecided ? &flow->state : 0;
 	// Conntrack alone cannot tell an answer: it also has the connections that the ingress policy has refused.
 	bool may_answer = !is_request(packet) && (c->is_reply || !translated);
-	if (may_answer && (state ? state->direction != EGRESS : packet->protocol == IPPROTO_TCP && bpf_map_lookup_elem(&handshakes, &key)))
+	// A masquerade gives inbound flows the address of the host, and a port that the client can choose. Only TCP shows a request.
+	bool tcp = packet->protocol == IPPROTO_TCP;
+	if (may_answer && (tcp || !unasked) && (state ? state->direction != EGRESS : tcp && bpf_map_lookup_elem(&handshakes, &key)))
 		return true;
 	// A flow gets another destination when its entry in conntrack has gone.
 	__u32 revision = counter(REVISION); // before the rules, which may change meanwhile
 	if (state && state->direction == EGRESS && state->revision == revision && state->translated == translated &&
 	    (!translated || (equal_addresses(&state->target, &packet->destination) && state->target_port == packet->destination_port)))
 		return true;
-	if (!(translated && equal_addresses(&packet->destination, &key.local)) && !may_reach(endpoint, packet, EGRESS))
+	if (!(translated && has_address(endpoint, &packet->destination)) && !may_reach(endpoint, packet, EGRESS))
 		return may_answer && packet->protocol == IPPROTO_UDP && answers_group(endpoint, &key, true);
 	if (flow)
 		set_target(&flow->state, &packet->destination, packet->destination_port, translated, revision);
 	return true;
+}
+
+// admits_error decides on an ICMP error that the host has not translated. from_container has found its flow, but that may be allowed
+// only with a translation.
+static __always_inline bool admits_error(struct sk_buff *skb, bool ipv6, __u32 index, struct packet *packet)
+{
+	if (!read_packet(skb, packet->transport + ICMP_HEADER, ipv6, packet))
+		return false;
+	if (!has_ports(packet))
+		return true;
+	struct flow_key key;
+	set_key(&key, index, packet, false);
+	struct flow *flow = bpf_map_lookup_elem(&flows, &key);
+	return flow ? !flow->state.translated && !flow->state.undecided : !!bpf_map_lookup_elem(&handshakes, &key);
 }
 
 // after_nat runs for each packet that the host accepts or sends.
@@ -168,9 +193,10 @@ SEC("netfilter") int after_nat(struct bpf_nf_ctx *ctx)
 	struct connection c = {};
 	bool ipv6 = ctx->state->pf == nfproto_ipv6;
 	__u32 interface = skb->skb_iif;
-	if (!interface || !read_packet(skb, ipv6, &packet)) // from_container drops what cannot be read
+	if (!interface || !read_packet(skb, 0, ipv6, &packet)) // from_container drops what cannot be read
 		return NF_ACCEPT;
-	if (!read_connection(true, skb, ipv6, false, &c))
+	bool tracked = read_connection(true, skb, ipv6, false, &c);
+	if (!tracked)
 		c = (struct connection){packet.source, packet.destination, packet.source_port, packet.destination_port};
 	__u32 index = sender_at(interface, &c.source, skb->tc_index);
 	__u32 first = CAST(true, struct inet_skb_parm, address_of(skb) + bpf_core_field_offset(skb->cb))->iif;
@@ -184,9 +210,11 @@ SEC("netfilter") int after_nat(struct bpf_nf_ctx *ctx)
 		passes = peer_until(index, FRAGMENTS, &packet.destination) > bpf_ktime_get_ns() / SECOND || // netfilter has no coarse clock
 			 may_reach(endpoint, &packet, EGRESS | SOME_RULE);
 	else if (has_ports(&packet))
-		passes = admits(endpoint, index, &packet, &c);
+		passes = admits(endpoint, index, &packet, &c, tracked && !c.is_reply && ctx->state->hook == NF_INPUT);
+	else if (is_icmp_error(&packet))
+		passes = (c.translated && !c.is_reply) || !equal_addresses(&packet.destination, &c.destination) || admits_error(skb, ipv6, index, &packet);
 	else // from_container has allowed the first destination
-		passes = !c.translated || c.is_reply || is_icmp_error(&packet) || may_reach(endpoint, &packet, EGRESS);
+		passes = !c.translated || c.is_reply || may_reach(endpoint, &packet, EGRESS);
 	if (passes)
 		return NF_ACCEPT;
 	drop(index, POLICY);

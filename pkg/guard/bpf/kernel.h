@@ -218,6 +218,12 @@ __noinline bool is_translated(struct __sk_buff *skb, struct connection *c)
 	return c && WITH_SKB(skb, read_connection, skb->protocol == bpf_htons(ETH_P_IPV6), true, c);
 }
 
+// is_tracked is is_translated for any connection. New fragments of IPv6 do not show that IPVS has translated them.
+__noinline bool is_tracked(struct __sk_buff *skb, struct connection *c)
+{
+	return c && WITH_SKB(skb, read_connection, skb->protocol == bpf_htons(ETH_P_IPV6), false, c);
+}
+
 // program_of returns the ID of the program of a struct nf_hook_entry. Other hooks give 0, or garbage.
 __noinline __u32 program_of(unsigned long entry)
 {
@@ -249,18 +255,19 @@ static __always_inline unsigned long address_of(const void *pointer)
 	return address;
 }
 
+enum { NF_INPUT = 1, NF_POSTROUTING = 4 };
+
 // has_hook reports whether after_nat sees all that the IP stack of the host receives of a family. Its links end when somebody
 // deletes their pins, and the programs of tc do not.
 __noinline bool has_hook(struct __sk_buff *skb, bool ipv6)
 {
-	enum { INPUT = 1, POSTROUTING = 4 };
 	__u32 program = counter(HOOK);
 	if (!program || !bpf_cast_to_kern_ctx || !bpf_core_field_exists(struct net, nf))
 		return false;
 	struct net *host = ((struct sk_buff *)bpf_cast_to_kern_ctx(skb))->dev->nd_net.net;
 	if (ipv6)
-		return runs_at(address_of(host->nf.hooks_ipv6[INPUT]), program) && runs_at(address_of(host->nf.hooks_ipv6[POSTROUTING]), program);
-	return runs_at(address_of(host->nf.hooks_ipv4[INPUT]), program) && runs_at(address_of(host->nf.hooks_ipv4[POSTROUTING]), program);
+		return runs_at(address_of(host->nf.hooks_ipv6[NF_INPUT]), program) && runs_at(address_of(host->nf.hooks_ipv6[NF_POSTROUTING]), program);
+	return runs_at(address_of(host->nf.hooks_ipv4[NF_INPUT]), program) && runs_at(address_of(host->nf.hooks_ipv4[NF_POSTROUTING]), program);
 }
 
 static __always_inline bool read_is_intercepted(bool direct, struct sk_buff *skb)

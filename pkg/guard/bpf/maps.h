@@ -125,8 +125,9 @@ struct prefix_key {
 MAP(source_prefixes, BPF_MAP_TYPE_LPM_TRIE, struct prefix_key, __u32, 16 * MAX_ENDPOINTS, BPF_F_NO_PREALLOC);
 MAP(learned_sources, BPF_MAP_TYPE_LRU_HASH, struct address_key, __u32, MAX_ENDPOINTS, 0);
 
-// senders has the container that has last sent to the host with such an address. The scope is a parent or a bridge.
-MAP(senders, BPF_MAP_TYPE_LRU_HASH, struct address_key, __u32, MAX_ENDPOINTS, 0);
+// senders has the containers with an egress policy that have sent to the host. The scope is the tag. All further addresses of a
+// container count as ::, so that it cannot displace entries.
+MAP(senders, BPF_MAP_TYPE_LRU_HASH, struct address_key, __u32, (OWN_ADDRESSES + 1) * MAX_ENDPOINTS, 0);
 
 // By the index. The address begins with the MAC.
 MAP(source_macs, BPF_MAP_TYPE_LPM_TRIE, struct prefix_key, __u32, 16 * MAX_ENDPOINTS, BPF_F_NO_PREALLOC);

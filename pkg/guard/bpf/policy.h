@@ -47,7 +47,7 @@ __noinline bool may_begin(struct __sk_buff *skb, const struct endpoint *endpoint
 	const struct address *remote = &key->remote;
 	__be16 port = direction & INGRESS ? key->local_port : key->remote_port;
 	if (state && state->translated && direction == EGRESS) {
-		if (equal_addresses(&state->target, &key->local)) // a container always reaches itself
+		if (has_address(endpoint, &state->target)) // a container always reaches itself
 			return true;
 		remote = &state->target;
 		port = state->target_port;
@@ -295,6 +295,16 @@ static __always_inline bool continues(struct __sk_buff *skb, const struct endpoi
 	return true;
 }
 
+// is_from_service reports whether a packet for a container is a reply that the host has given another source. A tenant can choose that
+// source, as an externalIP, so such a packet must not make the container a peer of the machine that has the address.
+__noinline bool is_from_service(struct __sk_buff *skb, const struct packet *packet)
+{
+	struct connection c = {};
+	if (!packet || !packet->via_host || !has_ports(packet) || !is_tracked(skb, &c) || !c.is_reply)
+		return false;
+	return !equal_addresses(&c.source, &packet->source) || c.source_port != packet->source_port;
+}
+
 // check_first decides on a packet that belongs to no flow or handshake.
 __noinline enum reason check_first(struct __sk_buff *skb, const struct endpoint *endpoint, const struct flow_key *key, const struct packet *packet, __u32 direction)
 {
@@ -313,6 +323,8 @@ __noinline enum reason check_first(struct __sk_buff *skb, const struct endpoint 
 		return ask_group(key, direction);
 	if (tcp ? packet->type & TCP_RST || (packet->type & TCP_SYN && packet->type & TCP_ACK) : is_echo_reply(packet))
 		return PASS; // nothing answers these
+	if (!egress && is_from_service(skb, packet))
+		return PASS; // its flow has ended
 	if (egress && !tcp)
 		note_peer(key->index, FRAGMENTS, &key->remote, DATAGRAMS);
 	if (egress || !tcp)
@@ -334,18 +346,21 @@ static __always_inline void set_target(struct flow_state *state, const struct ad
 	state->undecided = false;
 }
 
-// check_answer is for a packet from the host, of a flow that the container began before it had an egress policy. The container may
-// stay silent, as in a watch, so the answer has to show the target. It returns false if the policies do not allow that.
-__noinline bool check_answer(struct __sk_buff *skb, const struct endpoint *endpoint, struct flow_state *state, __u32 protocol)
+// check_answer is for a packet from the host, of a flow that the container has begun. If the flow has a target, the packet has to be
+// from there, and not from a machine with the address in the key. A flow that is older than the egress policy has none. The container
+// may stay silent, as in a watch, so the answer has to show the target. It returns false if the policies do not allow the packet.
+__noinline bool check_answer(struct __sk_buff *skb, const struct endpoint *endpoint, struct flow_state *state, const struct packet *packet)
 {
 	struct connection c;
 	__u32 revision = counter(REVISION);
-	if (!endpoint || !state || state->revision == revision || !is_isolated(endpoint, EGRESS) || !counter(HOOK))
+	if (!endpoint || !state || !packet || (!state->translated && state->revision == revision) || !is_isolated(endpoint, EGRESS) || !counter(HOOK))
 		return true;
 	__builtin_memset(&c, 0, sizeof c);
+	if (state->translated) // a request would make it an inbound flow
+		return is_tracked(skb, &c) && equal_addresses(&c.source, &state->target) && c.source_port == state->target_port && !is_request(packet);
 	if (!is_translated(skb, &c) || !c.is_reply)
 		return true;
-	if (!rules_allow(endpoint->policy, identity_of(skb, endpoint->network, &c.source), EGRESS, protocol, c.source_port))
+	if (!rules_allow(endpoint->policy, identity_of(skb, endpoint->network, &c.source), EGRESS, packet->protocol, c.source_port))
 		return false;
 	set_target(state, &c.source, c.source_port, true, revision);
 	return true;
@@ -369,8 +384,8 @@ __noinline enum reason check_policy(struct __sk_buff *skb, const struct endpoint
 	if (is_icmp_error(packet))
 		return read_quoted(skb, packet, &key, egress) && is_allowed(skb, endpoint, &key, packet) ? PASS : POLICY;
 	struct flow *flow = find_flow(&key, packet);
-	if (flow && !egress && packet->via_host && flow->state.direction == EGRESS && !flow->state.translated && has_ports(packet) &&
-	    !check_answer(skb, endpoint, &flow->state, key.protocol))
+	if (flow && !egress && packet->via_host && flow->state.direction == EGRESS && has_ports(packet) &&
+	    !check_answer(skb, endpoint, &flow->state, packet))
 		return POLICY;
 	if (flow && egress && flow->state.translated && !has_hook(skb, is_ipv6(packet)))
 		return POLICY; // nobody would see that the host has stopped translating it
@@ -386,7 +401,9 @@ __noinline enum reason check_policy(struct __sk_buff *skb, const struct endpoint
 		follow(skb, &key, flow, packet, egress ? EGRESS : INGRESS);
 		reason = PASS;
 	}
-	if (reason == PASS && packet->fragment == FIRST)
-		note_peer(index, flow && flow->state.translated ? TRANSLATED_FRAGMENTS : FRAGMENTS, &key.remote, DATAGRAMS);
-	return reason;
+	if (reason != PASS || packet->fragment != FIRST)
+		return reason;
+	bool translated = (flow && flow->state.translated) || (!egress && is_from_service(skb, packet));
+	note_peer(index, translated ? TRANSLATED_FRAGMENTS : FRAGMENTS, &key.remote, DATAGRAMS);
+	return PASS;
 }

@@ -5,15 +5,23 @@
 #include "kernel.h"
 #include "packet.h"
 
+// has_address reports whether IPAM has given the container an address, or it is the link-local one of its interface.
+static __always_inline bool has_address(const struct endpoint *endpoint, const struct address *address)
+{
+#pragma unroll
+	for (int i = 0; i < OWN_ADDRESSES; i++)
+		if (equal_addresses(&endpoint->addresses[i], address))
+			return !is_unspecified(address); // which an empty place has
+	return false;
+}
+
 // may_use reports whether the container may use an address. claims: the frame tells others that the container has it.
 __noinline bool may_use(const struct endpoint *endpoint, __u32 index, const struct address *address, bool claims)
 {
 	if (!endpoint || !address)
 		return false;
-#pragma unroll
-	for (int i = 0; i < OWN_ADDRESSES; i++)
-		if (equal_addresses(&endpoint->addresses[i], address))
-			return !is_unspecified(address); // which an empty place has
+	if (has_address(endpoint, address))
+		return true;
 	struct prefix_key prefix = {FULL_ADDRESS, index, *address};
 	if (!(endpoint->flags & HAS_PREFIXES) || !bpf_map_lookup_elem(&source_prefixes, &prefix))
 		return false;
