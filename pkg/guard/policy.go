@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"maps"
 	"net/netip"
 	"os"
 	"path/filepath"
@@ -103,8 +104,8 @@ func (k bpfRuleKey) rule(verdict uint32) (r Rule, ok bool) {
 }
 
 // entries returns the contents of the maps rules and identities.
-func (p Policies) entries() (rules map[bpfRuleKey]uint32, identities map[bpfPrefixKey]bpfIdentity) {
-	rules, identities = make(map[bpfRuleKey]uint32, len(p.Rules)), make(map[bpfPrefixKey]bpfIdentity, len(p.Identities))
+func (p Policies) entries() tables {
+	rules, identities := make(map[bpfRuleKey]uint32, len(p.Rules)), make(map[bpfPrefixKey]bpfIdentity, len(p.Identities))
 	for r := range p.Rules {
 		k := r.key()
 		// A later fragment has no ports. It passes if any port is allowed, and else gets the verdict of identity 0, unless all are denied.
@@ -124,45 +125,47 @@ func (p Policies) entries() (rules map[bpfRuleKey]uint32, identities map[bpfPref
 	for _, prefix := range p.Services {
 		identities[prefixKey(uint32(bpfNetworkSERVICES), prefix)] = bpfIdentity{Number: 1}
 	}
-	return rules, identities
+	return tables{rules, identities}
 }
 
-// SetPolicies makes the maps equal to p. Meanwhile no packet passes that both the old and the new rules deny. Flows that no rule allows any
-// more are cut off. If the rules cannot be written, the old ones still apply. last are the policies that the last call has written; nil if
-// SetPolicies has to read the maps, which takes longer.
+// SetPolicies makes the maps equal to p. Meanwhile no packet passes that both the old and the new rules deny. What both allow passes all
+// the time, unless a map has no room for both. Flows that no rule allows any more are cut off. If the rules cannot be written, the old ones
+// still apply. last are the policies that the last call has written; nil if SetPolicies has to read the maps, which takes longer.
 func (g *Guard) SetPolicies(p Policies, last *Policies) error {
-	var oldRules map[bpfRuleKey]uint32
-	var oldIdentities map[bpfPrefixKey]bpfIdentity
+	var from tables
 	var err1, err2 error
 	if written, _, _ := lookup[uint32](g.maps.Counters, bpfCounterHAS_RULES); written == 0 {
 		last = nil // these are other maps
 	}
 	if last != nil {
-		oldRules, oldIdentities = last.entries()
+		from = last.entries()
 	} else {
-		oldRules, err1 = entries[bpfRuleKey, uint32](g.maps.Rules)
-		oldIdentities, err2 = entries[bpfPrefixKey, bpfIdentity](g.maps.Identities)
+		from.rules, err1 = entries[bpfRuleKey, uint32](g.maps.Rules)
+		from.identities, err2 = entries[bpfPrefixKey, bpfIdentity](g.maps.Identities)
 	}
-	if err := errors.Join(err1, err2, checkSize("rules", len(p.Rules), MaxRules), checkSize("identities", len(p.Identities), MaxIdentities)); err != nil {
+	endpoints, err := entries[uint32, bpfEndpoint](g.maps.Endpoints)
+	if err := errors.Join(err, err1, err2, checkSize("rules", len(p.Rules), MaxRules), checkSize("identities", len(p.Identities), MaxIdentities)); err != nil {
 		return fmt.Errorf("network policies: %w", err)
 	}
-	newRules, newIdentities := p.entries()
-	rules, identities := compare(g.maps.Rules, oldRules, newRules), compare(g.maps.Identities, oldIdentities, newIdentities)
+	to := p.entries()
+	rules, identities := compare(g.maps.Rules, from.rules, to.rules), compare(g.maps.Identities, from.identities, to.identities)
 	var w writer
 	w.put(g.maps.Counters, bpfCounterHAS_RULES, uint32(1))
-	denying := denyingPolicies(oldRules, newRules)
-	if !rules.fits || !identities.fits {
+	denying := denyingPolicies(from.rules, to.rules)
+	var between tables
+	if rules.room < 0 || identities.room < 0 {
 		w.do(func() error { return g.suspend(func(e bpfEndpoint, _ int) bool { return denying[e.Policy] }) })
 		// A map has no room for both the old and the new entries, so the old ones go first, and new flows fail until the new ones
 		// apply. Rules go before identities: without its identity, an address that an ipBlock excepts would match the enclosing block,
 		// which a rule allows.
 		rules.deleteOld(&w)
 		identities.deleteOld(&w)
+	} else if between = transition(from, to, identities.keys(), endpoints, p.Endpoints); len(between.rules) > rules.room {
+		between = tables{}
 	}
 	rules.writeNew(&w)
 	// A policy has no rules for the identities of tables in which it is not. If it has rules that deny, an address with such an identity
-	// would get what identity 0 allows. So an endpoint that leaves or gets such a policy is suspended while identities change.
-	waiting := make(map[int]bool)
+	// would get what identity 0 allows. So without a transition, an endpoint that leaves such a policy is suspended while identities change.
 	if len(denying) > 0 {
 		alive := policiesWithRules(p)
 		w.do(func() error {
@@ -171,22 +174,22 @@ func (g *Guard) SetPolicies(p Policies, last *Policies) error {
 				if !known {
 					return denying[e.Policy] && !alive[e.Policy] // its rules are about to be deleted
 				}
-				changes := (want.Ingress || want.Egress) && (want.Policy != e.Policy || want.Network != e.Network)
-				waiting[index] = changes && identities.differs() && (denying[e.Policy] || denying[want.Policy])
-				return waiting[index]
+				return denying[e.Policy] && e.changesPolicy(want) && identities.differs() && between.identities == nil
 			})
 		})
 	}
+	if len(between.identities) > 0 {
+		compare(g.maps.Rules, nil, between.rules).writeNew(&w)
+		compare(g.maps.Identities, nil, between.identities).writeNew(&w)
+		w.do(func() error { _, err := g.setEndpoints(p); return err })
+		rules.old = slices.AppendSeq(rules.old, maps.Keys(between.rules))
+	}
 	identities.writeNew(&w)
+	identities.deleteOld(&w)
 	if w.err != nil {
 		return fmt.Errorf("network policies: %w", w.err) // an endpoint with a part of its identities could allow too much
 	}
-	changed, err := g.setEndpoints(p, waiting)
-	identities.deleteOld(&w)
-	if len(waiting) > 0 && w.err == nil {
-		resumed, resumeErr := g.setEndpoints(p, nil)
-		changed, err = changed || resumed, errors.Join(err, resumeErr)
-	}
+	changed, err := g.setEndpoints(p)
 	if err == nil { // else an endpoint may still have its old policy
 		rules.deleteOld(&w)
 	}
@@ -245,7 +248,7 @@ type difference[K, V comparable] struct {
 	m    *ebpf.Map
 	new  map[K]V
 	old  []K
-	fits bool // the map has room for both
+	room int // entries that are free while the map has both; negative if it cannot
 }
 
 // compare returns the difference between two contents of a map.
@@ -261,11 +264,13 @@ func compare[K, V comparable](m *ebpf.Map, from, to map[K]V) difference[K, V] {
 			d.old = append(d.old, k)
 		}
 	}
-	d.fits = len(d.old)+len(to) <= int(m.MaxEntries())
+	d.room = int(m.MaxEntries()) - len(d.old) - len(to)
 	return d
 }
 
 func (d difference[K, V]) differs() bool { return len(d.new)+len(d.old) > 0 }
+
+func (d difference[K, V]) keys() []K { return slices.AppendSeq(slices.Clone(d.old), maps.Keys(d.new)) }
 
 func (d difference[K, V]) writeNew(w *writer) {
 	for k, value := range d.new {
@@ -279,13 +284,13 @@ func (d difference[K, V]) deleteOld(w *writer) {
 	}
 }
 
-// setEndpoints writes the policies of the endpoints in p, but for those that are waiting. Others are newer than p.
-func (g *Guard) setEndpoints(p Policies, waiting map[int]bool) (changed bool, err error) {
+// setEndpoints writes the policies of the endpoints in p. Others are newer than p.
+func (g *Guard) setEndpoints(p Policies) (changed bool, err error) {
 	all, err := entries[uint32, bpfEndpoint](g.maps.Endpoints)
 	errs := []error{err}
 	for index, old := range all {
 		want, ok := p.Endpoints[int(index)]
-		if !ok || waiting[int(index)] {
+		if !ok {
 			continue
 		}
 		e := old

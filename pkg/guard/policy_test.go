@@ -45,14 +45,16 @@ func TestDenyRules(t *testing.T) {
 	}
 }
 
-// TestDenyDuringUpdate: while an endpoint gets another policy and its peers other identities, no packet passes that both policies deny.
+// TestDenyDuringUpdate: while an endpoint gets another policy and its peers other identities, no packet passes that both policies deny,
+// and none is dropped that both allow.
 func TestDenyDuringUpdate(t *testing.T) {
 	g, _, all := newStations(t)
 	s := all[0]
-	// Both policies deny 198.51.100.1 and allow all others. The first knows it by its address, and the second by its subnet.
+	// Both policies deny 198.51.100.1 but for port 81, and allow all others. The first knows it by its address, and the second by its subnet.
 	policies := func(n uint32) Policies {
 		p := Policies{Identities: map[NetworkPrefix]uint32{{Prefix: netip.MustParsePrefix([]string{"198.51.100.1/32", "198.51.100.0/24"}[n%2])}: n},
-			Rules:     map[Rule]struct{}{{Policy: n}: {}, {Policy: n, Identity: n, Deny: true}: {}},
+			Rules: map[Rule]struct{}{{Policy: n}: {}, {Policy: n, Identity: n, Deny: true}: {},
+				{Policy: n, Identity: n, Protocol: unix.IPPROTO_UDP, Port: 81, PortBits: 16}: {}},
 			Endpoints: map[int]EndpointPolicy{s.Index: {Policy: n, Ingress: true}}}
 		for i := range 2000 { // so that each step takes a while
 			p.Identities[NetworkPrefix{Prefix: hostPrefix(netip.AddrFrom4([4]byte{10, byte(n), byte(i >> 8), byte(i)}))}] = n
@@ -68,15 +70,22 @@ func TestDenyDuringUpdate(t *testing.T) {
 		}
 		done <- err
 	}()
-	sent, passed := 0, 0
+	sent, passed, dropped := 0, 0, 0
 	for ; len(done) == 0; sent++ {
 		if s.receives(message(uint16(sent), 80, "").with("198.51.100.1", 0)) {
 			passed++
 		}
+		if !s.receives(message(uint16(sent%1000), 81, "").with([]string{"198.51.100.1", "203.0.113.1"}[sent%2], 0)) {
+			dropped++
+		}
 	}
 	must(t, <-done)
-	if passed > 0 || sent < 100 {
-		t.Errorf("%d of %d packets passed", passed, sent)
+	if passed+dropped > 0 || sent < 100 {
+		t.Errorf("of %d packets each, %d denied ones passed, and %d allowed ones were dropped", sent, passed, dropped)
+	}
+	rules, err := entries[bpfRuleKey, uint32](g.maps.Rules)
+	if diff := cmp.Diff(policies(19).entries().rules, rules); diff != "" || err != nil {
+		t.Errorf("the rules at the end: %v (-want +got):\n%s", err, diff)
 	}
 	s.run("afterwards", []step{in(message(7, 80, "").with("203.0.113.1", 0)), notIn(message(7, 80, "").with("198.51.100.1", 0))})
 }

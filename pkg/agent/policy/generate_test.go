@@ -459,8 +459,8 @@ func TestNumbers(t *testing.T) {
 	})
 }
 
-// TestUpdate: while the tables are changed in the order of the package comment, a flow is allowed only if the old or the new tables
-// allow it. It is refused only if the old or the new tables refuse it, or if the endpoint changes.
+// TestUpdate: while the tables are changed in the order of the package comment, a pod whose endpoint stays gets the verdict of the old or
+// of the new tables. TestTransition of package guard has the other pods.
 func TestUpdate(t *testing.T) {
 	t.Parallel()
 	rapid.Check(t, func(t *rapid.T) {
@@ -492,7 +492,7 @@ func TestUpdate(t *testing.T) {
 			flows(in, func(f flow) {
 				old, last := allowedBefore(f), allowedAfter(f)
 				unchanged := before.Endpoints[f.pod.Name] == after.Endpoints[f.pod.Name]
-				if got := allows(f); got && !old && !last || !got && old && last && unchanged {
+				if got := allows(f); unchanged && got != old && got != last {
 					t.Fatalf("while the update %s: %s %s, egress %t, %s %d: allowed is %t, was %t, and will be %t", step, f.pod.Name, f.remote, f.egress, f.protocol, f.port, got, old, last)
 				}
 			})
@@ -500,18 +500,6 @@ func TestUpdate(t *testing.T) {
 		half := rapid.IntRange(0, 1).Draw(t, "half of the prefixes that is changed first")
 		some := func(p netip.Prefix) bool { return (int(p.Addr().As16()[15])+p.Bits()/8)%2 == half }
 		maps.Copy(now.Rules, after.Rules)
-		suspended := make(map[types.NamespacedName]Endpoint)
-		for pod, e := range before.Endpoints {
-			if before.denies(pod) && e != after.Endpoints[pod] {
-				suspended[pod] = Endpoint{Ingress: e.Ingress, Egress: e.Egress}
-			}
-		}
-		for pod, e := range after.Endpoints {
-			if old := before.Endpoints[pod]; after.denies(pod) && e != old {
-				suspended[pod] = Endpoint{Ingress: old.Ingress, Egress: old.Egress}
-			}
-		}
-		maps.Copy(now.Endpoints, suspended)
 		for p, identity := range after.Identities {
 			if some(p) {
 				now.Identities[p] = identity
@@ -519,9 +507,7 @@ func TestUpdate(t *testing.T) {
 		}
 		check("writes identities")
 		maps.Copy(now.Identities, after.Identities)
-		check("writes endpoints")
-		now.Endpoints = maps.Clone(after.Endpoints)
-		maps.Copy(now.Endpoints, suspended)
+		check("has written identities")
 		maps.DeleteFunc(now.Identities, func(p netip.Prefix, _ uint32) bool {
 			_, ok := after.Identities[p]
 			return !ok && some(p)
@@ -530,16 +516,6 @@ func TestUpdate(t *testing.T) {
 		now.Identities, now.Endpoints = after.Identities, after.Endpoints
 		check("deletes rules")
 	})
-}
-
-// denies reports whether a pod has a rule that denies.
-func (out Output) denies(pod types.NamespacedName) bool {
-	for r := range out.Rules {
-		if r.Deny && r.Policy == out.Endpoints[pod].Policy {
-			return true
-		}
-	}
-	return false
 }
 
 var cmpPrefix = cmp.Comparer(func(a, b netip.Prefix) bool { return a == b })

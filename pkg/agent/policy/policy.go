@@ -56,11 +56,10 @@
 //
 // A number is derived from what it stands for, and stands for nothing else while it is in use. The rules for a policy and an
 // identity therefore never change: they appear and disappear with the two. So the tables can be changed while packets flow, in this
-// order: add rules, write identities, write endpoints, delete identities, delete rules. At any moment, a pod whose endpoint does not
-// change gets the decisions of the old or of the new tables. A pod whose endpoint changes may be refused a new flow that both allow,
-// because its old policy does not know the new identities. If its old or new policy has rules that deny, it would miss these in the same
-// way, so it has no rules while identities change. Flows that were allowed earlier should be looked up again after the last step, not
-// before.
+// order: add rules, write identities, delete identities, write endpoints, delete rules. At any moment, a pod whose endpoint does not
+// change gets the decisions of the old or of the new tables. The old policy of any other pod does not know the new identities, so
+// [guard.Guard.SetPolicies] takes a step through temporary ones. Flows that were allowed earlier should be looked up again after the
+// last step, not before.
 package policy
 
 import (
