@@ -24,9 +24,9 @@ var ErrUnsupported = errors.New("the kernel has no nftables; it needs the module
 
 // dial opens a netlink socket in ns; nil means the namespace of the calling thread. Calls on the socket do not wait for other
 // programs. The caller closes it with CloseLasting.
-func dial(ns *netns.NS) (c *nftables.Conn, err error) {
+func dial(ns *netns.NS, more ...nftables.SockOption) (c *nftables.Conn, err error) {
 	err = ns.Do(func() error {
-		c, err = nftables.New(nftables.AsLasting(), nftables.WithSockOptions(prepare))
+		c, err = nftables.New(nftables.AsLasting(), nftables.WithSockOptions(append(more, prepare)...))
 		return err
 	})
 	if errors.Is(err, unix.EPROTONOSUPPORT) {
@@ -92,17 +92,34 @@ func addChain(c *nftables.Conn, t *nftables.Table, ch chain) {
 type host struct {
 	ns   *netns.NS
 	conn *nftables.Conn
+	port uint32 // of conn
 }
 
 func openHost(ns *netns.NS) (*host, error) {
-	c, err := dial(ns)
+	var port uint32
+	c, err := dial(ns, func(c *netlink.Conn) error {
+		port = portOf(c)
+		return nil
+	})
 	if err != nil {
 		return nil, err
 	}
 	if _, err := inetTables(c); err != nil {
 		return nil, errors.Join(err, c.CloseLasting())
 	}
-	return &host{ns, c}, nil
+	return &host{ns, c, port}, nil
+}
+
+// portOf returns the address of a socket; 0 if it cannot be read.
+func portOf(c *netlink.Conn) (port uint32) {
+	if raw, err := c.SyscallConn(); err == nil {
+		_ = raw.Control(func(fd uintptr) {
+			if name, err := unix.Getsockname(int(fd)); err == nil {
+				port = name.(*unix.SockaddrNetlink).Pid
+			}
+		})
+	}
+	return port
 }
 
 // Change implements Kernel.
@@ -141,6 +158,9 @@ func write(c *nftables.Conn, change reconciler.Change[table]) error {
 
 // writeElements changes the elements of sets in one transaction, and reports whether it has succeeded.
 func writeElements(c *nftables.Conn, from, to table) bool {
+	if from.elements == to.elements { // they may be thousands
+		from.elements, to.elements = "", ""
+	}
 	deleted, added, all := from.without(to), to.without(from), to.without(table{})
 	if len(deleted[vnis])+len(added[vnis]) > 0 {
 		return false // an anonymous set is constant
@@ -237,10 +257,10 @@ func read(c *nftables.Conn, t *nftables.Table) (table, error) {
 // groupNFTables is NFNLGRP_NFTABLES of linux/netfilter/nfnetlink.h.
 const groupNFTables = 7
 
-// Watch implements Kernel. It notifies of our own changes, too.
+// Watch implements Kernel. It leaves out our own changes.
 func (h *host) Watch(ctx context.Context, notify func(reconciler.Event)) error {
 	return rtnl.Watch(ctx, h.ns.Fd(), unix.NETLINK_NETFILTER, []int{groupNFTables}, func(m rtnl.Message) {
-		if isAboutTable(m) {
+		if (m.Port != h.port || m.Port == 0) && isAboutTable(m) {
 			notify(reconciler.Ours)
 		}
 	}, func() { notify(reconciler.Environment) })

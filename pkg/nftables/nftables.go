@@ -17,6 +17,7 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
+	"strings"
 
 	"github.com/underlay-cni/underlay/pkg/netns"
 	"github.com/underlay-cni/underlay/pkg/reconciler"
@@ -103,6 +104,17 @@ func (r *Reconciler) Apply(ctx context.Context, desired Ruleset) error {
 		all = append(all, reconciler.Desired[table]{Object: t})
 	}
 	return r.core.Apply(ctx, all)
+}
+
+// SetGuarded is Apply for a Ruleset that differs from the last one only in Guarded. It does not read the table, which takes 0.1 s
+// with 4,096 ServiceAddresses.
+func (r *Reconciler) SetGuarded(ctx context.Context, addrs []netip.Addr) error {
+	return r.core.Amend(ctx, struct{}{}, func(t table) table {
+		if strings.Contains(t.frame, setLine(guardedSet+ipv4().suffix)) {
+			t.guarded = newTable(nil, Ruleset{Guarded: addrs}.elements()).guarded
+		}
+		return t
+	})
 }
 
 // Run keeps the desired state until ctx ends.

@@ -325,6 +325,39 @@ func TestElementsAlone(t *testing.T) {
 	}
 }
 
+// TestSetGuarded: containers come and go without a read of the table, also by Run. If the table is gone meanwhile, it is written anew.
+func TestSetGuarded(t *testing.T) {
+	t.Parallel()
+	s := newSpace(t)
+	r := s.reconciler(t, Config{Options: reconciler.Options{Resync: time.Hour}})
+	must(t, r.Apply(t.Context(), all))
+	set := func(list string) {
+		t.Helper()
+		must(t, r.SetGuarded(t.Context(), addrs(list)))
+		want, other := all, newSpace(t)
+		want.Guarded = addrs(list)
+		must(t, other.reconciler(t, Config{}).Apply(t.Context(), want))
+		if diff := cmp.Diff(other.shows(t), s.shows(t)); diff != "" {
+			t.Errorf("%q (-by Apply +by SetGuarded):\n%s", list, diff)
+		}
+	}
+	s.sh(t, "nft delete table inet underlay")
+	set("192.0.2.100")
+
+	before := r.Counts().Passes
+	testutil.RunTasks(t, r)
+	testutil.Eventually(t, "the first pass of Run", func() bool { return r.Counts().Passes > before })
+	before = r.Counts().Passes
+	for _, list := range []string{"192.0.2.100 2001:db8::100", "192.0.2.101 2001:db8::100", ""} {
+		set(list)
+	}
+	if passes := r.Counts().Passes - before; passes > 0 {
+		t.Errorf("the table was read in %d passes", passes)
+	}
+	s.sh(t, "nft add element inet underlay guarded4 { 192.0.2.99 }")
+	testutil.Eventually(t, "a foreign element is deleted", func() bool { return withoutSums(s.shows(t)) == allShown })
+}
+
 // The reconciler restores the table after any change. It ignores changes of other tables.
 func TestRun(t *testing.T) {
 	t.Parallel()

@@ -186,27 +186,36 @@ const anonymous = "__set"
 type table struct {
 	// frame has a line for each chain, rule and set.
 	frame string
-	// elements has a line for each element of a set, sorted: see elementLine.
-	elements string
+	// elements has a line for each element of a set, sorted: see elementLine. guarded has those of guardedSet, which change with
+	// each container.
+	elements, guarded string
 }
+
+// guardedSet begins the names of the sets of Ruleset.Guarded.
+const guardedSet = "guarded"
 
 // Key implements reconciler.Object: there is one.
 func (t table) Key() struct{} { return struct{}{} }
 
 // String implements reconciler.Object.
 func (t table) String() string {
-	return fmt.Sprintf("table inet %s with %d elements", name, strings.Count(t.elements, "\n"))
+	return fmt.Sprintf("table inet %s with %d elements", name, strings.Count(t.elements+t.guarded, "\n"))
 }
 
 func newTable(frame []string, elements map[string][]nftables.SetElement) table {
-	var lines []string
-	for set, all := range elements {
-		for _, e := range all {
-			lines = append(lines, elementLine(set, e))
+	join := func(guarded bool) string {
+		var lines []string
+		for set, all := range elements {
+			if strings.HasPrefix(set, guardedSet) == guarded {
+				for _, e := range all {
+					lines = append(lines, elementLine(set, e))
+				}
+			}
 		}
+		slices.Sort(lines)
+		return strings.Join(slices.Compact(lines), "")
 	}
-	slices.Sort(lines)
-	return table{strings.Join(frame, ""), strings.Join(slices.Compact(lines), "")}
+	return table{strings.Join(frame, ""), join(false), join(true)}
 }
 
 func chainLine(name string, kind nftables.ChainType, hook nftables.ChainHook, priority nftables.ChainPriority) string {
@@ -227,11 +236,11 @@ func elementLine(set string, e nftables.SetElement) string {
 // without returns the elements that t has and other has not, by set.
 func (t table) without(other table) map[string][]nftables.SetElement {
 	skip := make(map[string]bool)
-	for line := range strings.Lines(other.elements) {
+	for line := range strings.Lines(other.elements + other.guarded) {
 		skip[line] = true
 	}
 	elements := make(map[string][]nftables.SetElement)
-	for line := range strings.Lines(t.elements) {
+	for line := range strings.Lines(t.elements + t.guarded) {
 		if skip[line] {
 			continue
 		}
@@ -296,7 +305,7 @@ func (r Ruleset) elements() map[string][]nftables.SetElement {
 			}
 		}
 	}
-	for set, addrs := range map[string][]netip.Addr{"guarded": r.Guarded, "nodes": r.Nodes, "vteps": r.VTEPs} {
+	for set, addrs := range map[string][]netip.Addr{guardedSet: r.Guarded, "nodes": r.Nodes, "vteps": r.VTEPs} {
 		for _, a := range addrs {
 			add(set+familyOf(a.Unmap()).suffix, nftables.SetElement{Key: a.Unmap().AsSlice()})
 		}

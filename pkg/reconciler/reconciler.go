@@ -204,6 +204,31 @@ func (r *Reconciler[K, T]) apply(ctx context.Context, desired []Desired[T], part
 	return errors.Join(all...)
 }
 
+// Amend changes the desired object with a key, if there is one. If the last pass has found it, Amend writes the change
+// without reading the kernel. It is for frequent changes of an object that takes long to read.
+func (r *Reconciler[K, T]) Amend(ctx context.Context, key K, change func(T) T) error {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	e := r.byKey[key]
+	if e == nil {
+		return nil
+	}
+	old := e.Object
+	if e.Object = change(old); e.Object == old {
+		return errors.Join(r.err, e.Err)
+	}
+	if r.err == nil && e.Err == nil {
+		if errs, err := r.kernel.Change(ctx, []Change[T]{{Op: Replace, Old: old, New: e.Object}}); err == nil && errs[0] == nil {
+			r.counts.Written++
+			return nil
+		}
+	}
+	*e = entry[T]{Status: Status[T]{Desired: e.Desired, Err: ErrPending}}
+	r.syncLocked(ctx, false)
+	r.wake()
+	return errors.Join(r.err, e.Err)
+}
+
 // setLocked sets the desired state, and keeps what is known of the objects in it.
 func (r *Reconciler[K, T]) setLocked(desired []Desired[T]) {
 	entries, byKey := make([]*entry[T], 0, len(desired)), make(map[K]*entry[T], len(desired))

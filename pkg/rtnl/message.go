@@ -14,6 +14,8 @@ import (
 type Message struct {
 	Type uint16 // unix.RTM_...
 	Body []byte
+	// Port is that of the socket whose request has caused a notification, if the kernel tells it.
+	Port uint32
 }
 
 // RtMsg is the fixed part of a message about a route; nil if it is truncated.

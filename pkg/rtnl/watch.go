@@ -158,7 +158,7 @@ func (w *watcher) read(event func(Message)) error {
 	messages, err := syscall.ParseNetlinkMessage(w.buf[:n])
 	w.lost = w.lost || err != nil
 	for _, m := range messages {
-		event(Message{m.Header.Type, m.Data})
+		event(Message{m.Header.Type, m.Data, m.Header.Pid})
 	}
 	return nil
 }

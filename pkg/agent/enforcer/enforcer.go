@@ -114,6 +114,8 @@ type Task struct {
 	guarded map[int]bool
 	// owners are the containers that have had the addresses of local pods. A pod may list its address beyond the DEL.
 	owners map[guard.NetworkPrefix]guard.Owner
+	// services are those of state.Snapshot.ServicePrefixes, which takes 10 ms if they are thousands.
+	services []netip.Prefix
 	// hasParents: guarded containers are on parents. cleaned: the maps have no stale entries since the last guarded container ended.
 	hasParents, cleaned bool
 
@@ -201,6 +203,9 @@ func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status,
 	if now.Changed.Has(state.Resync) { // compare with the kernel again
 		t.written = nil
 		clear(t.guarded)
+	}
+	if now.Changed.Has(state.ServiceParts) {
+		t.services = now.ServicePrefixes()
 	}
 	err = t.sync(ctx, now, t.host)
 	out.Policies, out.Problems = new(t.result), t.policyProblems()
@@ -412,7 +417,7 @@ func (t *Task) servicePrefixes(now *state.Snapshot) []netip.Prefix {
 		return nil
 	}
 	var all netipx.IPSetBuilder
-	for _, p := range now.ServicePrefixes() {
+	for _, p := range t.services {
 		all.AddPrefix(p)
 	}
 	for _, a := range now.Ledger.Attachments {

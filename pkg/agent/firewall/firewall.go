@@ -50,8 +50,6 @@ type Task struct {
 	running sync.WaitGroup
 	// masquerade is state.Firewall.Masquerade of the last rules.
 	masquerade map[string]bool
-	// guarded is Ruleset.Guarded of the last rules.
-	guarded []netip.Addr
 	// services is state.Firewall.Services of the last rules.
 	services map[string][]netip.Prefix
 	// forwards: the host forwards packets of containers, so chains of others matter. readAgain has them read.
@@ -114,12 +112,13 @@ func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status,
 	t.mu.Unlock()
 	// Most containers change no rule, and the rules have the addresses of all nodes.
 	masquerade, guarded := masqueraded(now), guardedAddresses(topology.WithServices, now.Ledger.Attachments)
-	if now.Changed.Has(inputs|state.Wake) || !maps.Equal(masquerade, t.masquerade) || !slices.Equal(guarded, t.guarded) {
+	t.rules.setGuarded(ctx, guarded)
+	if now.Changed.Has(inputs|state.Wake) || !maps.Equal(masquerade, t.masquerade) {
 		services := now.Services()
 		want := ruleset(now, masquerade)
 		addServices(&want, topology.WithServices, services, now.Host.HostState)
 		want.SkipForwardMark, t.masquerade, t.services = none, masquerade, services.Routes
-		want.Guarded, t.guarded = guarded, guarded
+		want.Guarded = guarded
 		t.rules.apply(ctx, want)
 	}
 	out.Firewall = &state.Firewall{Masquerade: t.masquerade, Services: t.services}

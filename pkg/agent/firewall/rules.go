@@ -2,7 +2,9 @@ package firewall
 
 import (
 	"context"
+	"net/netip"
 	"reflect"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -57,6 +59,16 @@ func (r *rules) apply(ctx context.Context, want nftables.Ruleset) {
 		if len(want.Masquerade) > 0 {
 			_ = r.netns.Do(func() error { nftables.SetConntrackLiberal(); return nil })
 		}
+	}
+}
+
+// setGuarded changes Ruleset.Guarded alone, which takes far less time than apply. Errors are in err.
+func (r *rules) setGuarded(ctx context.Context, addrs []netip.Addr) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.reconciler != nil && !slices.Equal(r.want.Guarded, addrs) {
+		r.want.Guarded = addrs
+		_ = r.reconciler.SetGuarded(ctx, addrs)
 	}
 }
 
