@@ -420,6 +420,45 @@ func TestGuardServiceAndDirect(t *testing.T) {
 	}
 }
 
+// TestGuardServiceShortConnections: a client uses its ports again and again for a server that closes first, and so keeps them in
+// TIME_WAIT. The server sees each port as the same one, or it would refuse SYNs. The flows end.
+func TestGuardServiceShortConnections(t *testing.T) {
+	g := newProxiedHost(t, policySpecs{})
+	pod := g.pod("pod", "lan", 101, nil)
+	by := g.translate(way{clusterIP(1).addrs, 443}, way{g.far.Addrs, 443}, false)
+	e2etest.Exec(t, pod.Namespace, "sysctl", "-qw", "net.ipv4.ip_local_port_range=40000 40499")
+	listener, ports := rawListener(t, g.far, 443), make(map[[2]int]int)
+	portOf := func(a unix.Sockaddr, err error) int {
+		e2etest.WantOK(t, "read a port", err)
+		return a.(*unix.SockaddrInet6).Port
+	}
+	for range fullSize(5000) / 2 {
+		c := openConnections(t, pod, e2etest.Station{Namespace: g.far.Namespace, Addrs: by.addrs}, listener, 443, 2)
+		for family, client := range c.clients {
+			own, seen := [2]int{family, portOf(unix.Getsockname(client))}, portOf(unix.Getpeername(c.servers[family]))
+			if last, used := ports[own]; used && last != seen {
+				t.Fatalf("the server has seen port %d as %d, and now as %d", own[1], last, seen)
+			}
+			ports[own] = seen
+			unix.Close(c.servers[family])
+			readable(client, time.Now().Add(e2etest.Soon))
+			unix.Close(client)
+		}
+	}
+	e2etest.Eventually(t, "the flows end", func() bool {
+		var flows int
+		g.host.Must(t, func() error {
+			programs, err := guard.Open(t.Context(), g.RunDir)
+			if err == nil {
+				defer programs.Close()
+				flows, _, err = programs.Flows()
+			}
+			return err
+		})
+		return flows == 0
+	})
+}
+
 // TestGuardServiceConnections: 20,000 idle connections through Services, as clients and as servers, outlast the agent.
 func TestGuardServiceConnections(t *testing.T) {
 	g := newProxiedHost(t, policySpecs{})

@@ -85,6 +85,9 @@ func addChain(c *nftables.Conn, t *nftables.Table, ch chain) {
 	added := c.AddChain(&nftables.Chain{Table: t, Name: ch.name, Type: ch.kind, Hooknum: &ch.hook, Priority: &ch.priority})
 	for _, r := range ch.rules {
 		c.AddRule(&nftables.Rule{Table: t, Chain: added, Exprs: r.exprs, UserData: r.userData()})
+		if nat, ok := r.exprs[len(r.exprs)-1].(natByOffset); ok {
+			setOffsetFlag(c, nat)
+		}
 	}
 }
 

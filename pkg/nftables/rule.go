@@ -1,11 +1,13 @@
 package nftables
 
 import (
+	"bytes"
 	"encoding/binary"
 	"fmt"
 	"hash/fnv"
 	"net"
 	"net/netip"
+	"reflect"
 	"slices"
 	"time"
 
@@ -108,14 +110,32 @@ func sourcePortFrom(first uint16) statement {
 		&expr.Cmp{Op: expr.CmpOpGte, Register: 1, Data: binary.BigEndian.AppendUint16(nil, first)}}
 }
 
-// snatToPorts is "snat ip to ip saddr:1024-32767 fully-random".
+// snatToPorts is "snat ip to ip saddr:1024-32767". A port always becomes the same one, or the next that is free.
 func (f ipFamily) snatToPorts(first, last uint16) statement {
 	return statement{
 		f.address(f.saddr),
 		&expr.Immediate{Register: 2, Data: binary.BigEndian.AppendUint16(nil, first)},
 		&expr.Immediate{Register: 3, Data: binary.BigEndian.AppendUint16(nil, last)},
-		&expr.NAT{Type: expr.NATTypeSourceNAT, Family: uint32(f.proto), RegAddrMin: 1, RegProtoMin: 2, RegProtoMax: 3,
-			Specified: true, FullyRandom: true},
+		natByOffset{&expr.NAT{Type: expr.NATTypeSourceNAT, Family: uint32(f.proto), RegAddrMin: 1, RegProtoMin: 2, RegProtoMax: 3,
+			Specified: true}},
+	}
+}
+
+// natByOffset is a NAT with NF_NAT_RANGE_PROTO_OFFSET: the new port is the first of the range plus the old one, modulo the size of
+// the range. Without the flag it is random. nft does not show the flag, and the library has no field for it; see setOffsetFlag.
+type natByOffset struct{ *expr.NAT }
+
+// setOffsetFlag sets the flag of a natByOffset in the last message of the transaction, which is that of its rule.
+func setOffsetFlag(c *nftables.Conn, nat natByOffset) {
+	const protoOffset = 1 << 5 // of linux/netfilter/nf_nat.h
+	messages := reflect.ValueOf(c).Elem().FieldByName("messages")
+	encoded, err := expr.Marshal(byte(nftables.TableFamilyINet), nat)
+	if err != nil || messages.Len() == 0 {
+		return // the transaction reports the error
+	}
+	data := messages.Index(messages.Len() - 1).FieldByName("Data").Bytes()
+	if at := bytes.Index(data, encoded); at >= 0 {
+		data[at+len(encoded)-1] |= protoOffset // the flags are its last attribute, in network byte order
 	}
 }
 

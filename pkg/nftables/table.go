@@ -116,7 +116,8 @@ const guardMark = 0x20
 // to itself, so no masquerade of kube-proxy follows. Guard sees only what leaves by the container's parent.
 //
 // The host does not know the direct connections of the container, one of which may have the same server and ports. So ephemeral
-// ports move to a range that Linux does not use for them.
+// ports move to a range that Linux does not use for them, each to a port of its own. At random, a connection would often get the port
+// of one that the server has in TIME_WAIT, with other timestamps, and the server would refuse its SYN (RFC 6191).
 func keepSource(f ipFamily) []rule {
 	const firstUnprivileged, firstEphemeral = 1024, 32768
 	guarded := slices.Concat(hasBit(&expr.Meta{Key: expr.MetaKeyMARK, Register: 1}, guardMark), isDNAT())
