@@ -78,7 +78,7 @@ rules:
     resources: [customresourcedefinitions]
     resourceNames: [clusternetworkpolicies.policy.networking.k8s.io]
     verbs: [list, watch]
-  # A policy that allows the pods behind a Service also allows the Service.
+  # `underlayctl trace` follows Services. Agents watch them only on Linux before 6.4, where policies do not see their translation.
   - apiGroups: [""]
     resources: [services]
     verbs: [get, list, watch]

@@ -156,7 +156,8 @@ func (w *ways) checkPolicies() {
 	w.t.Helper()
 	w.await("all ways are open", w.all, open)
 
-	w.closeTarget()
+	closed, _ := w.closeTarget()
+	w.checkTrace(closed, false)
 	w.apply(fmt.Sprintf(wayPolicy, "client", "Egress", "egress: [{to: [{podSelector: {matchLabels: {role: target}}}]}]"))
 	w.await("egress to the target alone", w.all, func(y way) outcome {
 		if isClient(y) && (y.server != "target" || y.remote) { // for the latter, the policy sees the address of the other node
@@ -164,6 +165,7 @@ func (w *ways) checkPolicies() {
 		}
 		return y.open
 	})
+	w.checkTrace(closed, true)
 
 	visible := slices.DeleteFunc(slices.Clone(w.all), func(y way) bool { return y.open != kept || y.server != "target" })
 	w.apply(fmt.Sprintf(wayPolicy, "target", "Ingress", "ingress: [{from: [{podSelector: {matchLabels: {role: client}}}]}]"))
@@ -181,6 +183,23 @@ func (w *ways) checkPolicies() {
 		return kept
 	})
 	w.kubectl("delete", "networkpolicy", "ways")
+}
+
+// checkTrace: underlayctl trace says of the ways of the pod near what its packets have just shown.
+func (w *ways) checkTrace(some []way, arrives bool) {
+	w.t.Helper()
+	agent := w.kubectl("get", "pods", "--namespace=underlay", "--selector=app.kubernetes.io/name=underlayd", "--field-selector=spec.nodeName=n1", "-o", "name")
+	for _, y := range some {
+		if y.client != "near" {
+			continue
+		}
+		for family, address := range y.addresses {
+			out, err := w.try("exec", "--namespace=underlay", strings.TrimSpace(agent), "--", "/underlayctl", "trace", w.addresses[y.client][family], address, "--port=tcp/"+y.port)
+			if said := fmt.Sprint(out, err); (err == nil) != arrives || !strings.Contains(said, w.addresses["target"][family]) {
+				w.t.Errorf("trace by %s, %s: %s; want that it arrives at the target: %t", y.name, address, said, arrives)
+			}
+		}
+	}
 }
 
 // isClient reports whether a way begins at a pod with the role client.

@@ -227,6 +227,7 @@ func (a *agent) addKubernetesTasks(policies *enforcer.Config) error {
 	a.state.Add(&bgpconfig.Task{Config: a.Config, Kubernetes: cluster})
 	a.plugins.Pods = &podnetworks.Resolver{Client: cluster, State: a.state, PrimaryNetwork: a.PrimaryNetwork}
 	a.plugins.Claimer = cluster.WithEvents(a.plugins.Claimer)
+	a.api.Translations = cluster.Translations
 	policies.WatchLocal = func(ctx context.Context, changed func()) (enforcer.Source, error) {
 		return cluster.WatchLocalPolicies(ctx, changed)
 	}

@@ -17,6 +17,7 @@ import (
 	"github.com/underlay-cni/underlay/ipam/client"
 	"github.com/underlay-cni/underlay/ipam/ledger"
 	"github.com/underlay-cni/underlay/pkg/agent/api"
+	"github.com/underlay-cni/underlay/pkg/guard"
 	"github.com/underlay-cni/underlay/pkg/link"
 	"github.com/underlay-cni/underlay/pkg/rtnl"
 	"github.com/underlay-cni/underlay/pkg/vxlan"
@@ -34,8 +35,9 @@ func (a *app) traceCommand() *cobra.Command {
 host, to any other one, hop by hop, until another node or a router has it. The path that
 the network needs is compared with the kernel's. No packet is sent. If network policies drop
 the first packet of a connection, their names are shown, also for an address of another
-machine, if TO is a container with policies. The exit status is 1 if the packet
-does not arrive, or takes another path.`,
+machine, if TO is a container with policies. On Kubernetes, a Service or a hostPort is
+followed to its endpoints. The exit status is 1 if the packet does not arrive, or takes
+another path.`,
 		Example: "  underlayctl trace 10.5.1.2 10.5.2.2\n  underlayctl trace 192.0.2.10 192.0.2.11 --port tcp/5432",
 		Args:    cobra.ExactArgs(2),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -54,7 +56,11 @@ does not arrive, or takes another path.`,
 				return err
 			}
 			f.port = port
-			t := tracePacket(f)
+			a.readTranslations(cmd, &f)
+			t, err := traceThroughServices(f, func(to netip.Addr) (traceFacts, error) { return a.readTraceFacts(cmd, addrs[0], to) })
+			if err != nil {
+				return err
+			}
 			if err := a.print(cmd, t, t.print); err != nil {
 				return err
 			}
@@ -78,6 +84,11 @@ type traceFacts struct {
 	routing  api.Routing
 	// enableForwarding is the command that has this host forward between the interfaces of the two ends; "" if it does.
 	enableForwarding string
+	// translations are the ports of the destination that this host translates. decidesAfterNAT is guard.HasHook.
+	translations    []api.Translation
+	decidesAfterNAT bool
+	// masqueraded says why servers do not see the address of the container in such connections; "" if they do.
+	masqueraded string
 	// unknown says why the facts of the agent or the datastore are missing.
 	unknown string
 }
@@ -92,6 +103,8 @@ type traceEnd struct {
 	parent string
 	// out is the path that the container takes to the other address; nil if it is not known.
 	out *rtnl.Path
+	// sendsToHost: the next hop of the container is this host.
+	sendsToHost bool
 	// path that this host takes to the address, and what is known of the next hop. dropped: a route of type blackhole or prohibit.
 	path      rtnl.Path
 	neighbour rtnl.NeighState
@@ -111,7 +124,11 @@ func (e traceEnd) isForeign() bool { return e.record == nil && !e.path.Local }
 func (e traceEnd) String() string {
 	switch {
 	case e.record != nil:
-		return fmt.Sprintf("container %s, %s of network %s", shortID(e.record.Attachment.ContainerID), e.record.Attachment.IfName, e.record.Attachment.Network)
+		name := shortID(e.record.Attachment.ContainerID)
+		if strings.Contains(e.record.Owner, "/") {
+			name += " (" + e.record.Owner + ")"
+		}
+		return fmt.Sprintf("container %s, %s of network %s", name, e.record.Attachment.IfName, e.record.Attachment.Network)
 	case e.path.Local:
 		return "this host"
 	}
@@ -144,6 +161,11 @@ func (a *app) readTraceFacts(cmd *cobra.Command, from, to netip.Addr) (f traceFa
 	if err := a.readEnd(cmd, h, &f.to, f.from); err != nil {
 		return f, err
 	}
+	next := f.to.path
+	if out := f.from.out; out != nil && out.Via.IsValid() {
+		next, _ = h.RouteGet(out.Via, netip.Addr{}, 0) // without a route, the gateway is not this host
+	}
+	f.from.sendsToHost, f.decidesAfterNAT = next.Local, guard.HasHook(ipam.RunDir())
 	if err := a.readGuard(cmd, h, &f); err != nil {
 		return f, err
 	}
@@ -158,6 +180,7 @@ func (a *app) readTraceFacts(cmd *cobra.Command, from, to netip.Addr) (f traceFa
 	if status.Routing != nil {
 		f.routing = *status.Routing
 	}
+	f.readMasquerade(status.Problems)
 	var err2, err3 error
 	f.peers, err2 = client.Peers(cmd.Context(), "")
 	f.segments, err3 = client.Segments(cmd.Context())
@@ -276,6 +299,8 @@ type packetTrace struct {
 	Reason string `json:"reason,omitempty"`
 	// Differences between the path that the network needs and the kernel's.
 	Differences []traceDifference `json:"differences"`
+	// Translations are the paths on which the packet goes on, if this host changes its destination.
+	Translations []traceTranslation `json:"translations,omitempty"`
 	// Unknown is what could not be found out.
 	Unknown string `json:"unknown,omitempty"`
 }
@@ -286,9 +311,16 @@ type traceDifference struct {
 	Fix  string `json:"fix"`
 }
 
-func (t packetTrace) print(out *table) {
+func (t packetTrace) print(out *table) { t.printFrom(out, 1) }
+
+// printFrom prints the path, whose first hop has a number.
+func (t packetTrace) printFrom(out *table, first int) {
 	for i, hop := range t.Hops {
-		out.Line("%2d  %s", i+1, hop)
+		out.Line("%2d  %s", first+i, hop)
+	}
+	for _, next := range t.Translations {
+		out.Line("%s of %s, to %s:", next.Port, next.Owner, next.Endpoint)
+		next.Path.printFrom(out, first+len(t.Hops))
 	}
 	for _, note := range t.Notes {
 		out.Line("note: %s", note)

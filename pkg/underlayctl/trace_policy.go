@@ -137,7 +137,7 @@ func (a *app) readGuard(cmd *cobra.Command, h *rtnl.Handle, f *traceFacts) error
 			other = f.to.addr
 		}
 		if egress && s.Parent != 0 {
-			if err := f.readPathOfGuard(g, h, s); err != nil {
+			if err := f.readPathOfGuard(g, s); err != nil {
 				return err
 			}
 		}
@@ -154,17 +154,13 @@ func (a *app) readGuard(cmd *cobra.Command, h *rtnl.Handle, f *traceFacts) error
 }
 
 // readPathOfGuard reads what the programs do with the packet of a container on a parent, which has the state s.
-func (f *traceFacts) readPathOfGuard(g *guard.Guard, h *rtnl.Handle, s guard.State) (err error) {
+func (f *traceFacts) readPathOfGuard(g *guard.Guard, s guard.State) (err error) {
 	if f.to.isForeign() {
 		if f.to.mayBeAllowed, err = g.IsAllowedOn(s.Parent, f.to.addr); err != nil {
 			return err
 		}
 	}
-	next := f.to.path
-	if out := f.from.out; out != nil && out.Via.IsValid() {
-		next, _ = h.RouteGet(out.Via, netip.Addr{}, 0) // without a route, the gateway is not this host
-	}
-	if !next.Local {
+	if !f.from.sendsToHost {
 		return nil
 	}
 	reaches, err := g.ReachesHost(s, f.to.addr)

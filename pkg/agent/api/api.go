@@ -233,6 +233,19 @@ type Isolation struct {
 	Egress  []string `json:"egress,omitempty"`
 }
 
+// Translation is an element of /v1/translations?address=: a port of the address that kube-proxy or portmap translates on this node.
+type Translation struct {
+	// Owner is "Service namespace/name", or "pod namespace/name" for a hostPort.
+	Owner string `json:"owner"`
+	// ClusterIP: the address has no other ports than those of its translations.
+	ClusterIP bool `json:"clusterIP,omitempty"`
+	// Protocol is "tcp", "udp" or "sctp".
+	Protocol string `json:"protocol"`
+	Port     uint16 `json:"port"`
+	// Endpoints are those that may get a new connection.
+	Endpoints []netip.AddrPort `json:"endpoints"`
+}
+
 // EventKind says what an event is about.
 type EventKind string
 

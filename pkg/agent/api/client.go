@@ -9,6 +9,7 @@ import (
 	"io/fs"
 	"net"
 	"net/http"
+	"net/netip"
 	"net/url"
 	"path/filepath"
 	"strconv"
@@ -71,6 +72,11 @@ func (c *Client) Segments(ctx context.Context) (s []Segment, err error) {
 // Isolations returns the interfaces that network policies isolate.
 func (c *Client) Isolations(ctx context.Context) (i []Isolation, err error) {
 	return i, c.get(ctx, "/v1/isolations", nil, &i)
+}
+
+// Translations returns the ports of an address that this node translates; none without Kubernetes. own says that the node has the address.
+func (c *Client) Translations(ctx context.Context, addr netip.Addr, own bool) (t []Translation, err error) {
+	return t, c.get(ctx, "/v1/translations", url.Values{"address": {addr.String()}, "own": {strconv.FormatBool(own)}}, &t)
 }
 
 // Events calls fn with the events after a sequence number that the agent remembers, and, with follow, with each one to come, until

@@ -40,7 +40,8 @@ type policySlice struct {
 type endpoint struct {
 	address netip.Addr
 	node    string
-	ready   bool
+	// serving is true of an endpoint that terminates, and still takes connections.
+	ready, serving bool
 }
 
 func toPolicyService(o any) (any, error) {
@@ -52,7 +53,7 @@ func toPolicyService(o any) (any, error) {
 	if err := runtime.DefaultUnstructuredConverter.FromUnstructured(u.Object, &from); err != nil {
 		return nil, err
 	}
-	s := &policyService{ObjectMeta: keyOf(from.ObjectMeta), local: from.Spec.InternalTrafficPolicy != nil && *from.Spec.InternalTrafficPolicy == corev1.ServiceInternalTrafficPolicyLocal}
+	s := &policyService{ObjectMeta: keyOf(from.ObjectMeta), local: isLocal(&from)}
 	for _, text := range from.Spec.ClusterIPs {
 		if a, ok := policy.ParseAddr(text); ok { // else "None"
 			s.addresses = append(s.addresses, a)
@@ -62,6 +63,10 @@ func toPolicyService(o any) (any, error) {
 		s.ports = append(s.ports, corev1.ServicePort{Name: p.Name, Protocol: p.Protocol, Port: p.Port})
 	}
 	return s, nil
+}
+
+func isLocal(s *corev1.Service) bool {
+	return s.Spec.InternalTrafficPolicy != nil && *s.Spec.InternalTrafficPolicy == corev1.ServiceInternalTrafficPolicyLocal
 }
 
 func toPolicySlice(o any) (any, error) {
@@ -80,7 +85,7 @@ func toPolicySlice(o any) (any, error) {
 		}
 		// kube-proxy uses the first address alone.
 		if a, ok := policy.ParseAddr(e.Addresses[0]); ok {
-			to := endpoint{address: a, ready: e.Conditions.Ready == nil || *e.Conditions.Ready}
+			to := endpoint{address: a, ready: e.Conditions.Ready == nil || *e.Conditions.Ready, serving: e.Conditions.Serving != nil && *e.Conditions.Serving}
 			if e.NodeName != nil {
 				to.node = *e.NodeName
 			}

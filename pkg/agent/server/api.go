@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"log/slog"
 	"net/http"
+	"net/netip"
 	"os/user"
 	"path/filepath"
 	"strconv"
@@ -62,6 +63,8 @@ type APIConfig struct {
 	// agent without a datastore.
 	Routing Routing
 	BGP     BGP
+	// Translations is kube.Client.Translations; nil without Kubernetes.
+	Translations func(ctx context.Context, addr netip.Addr, own bool) ([]api.Translation, error)
 }
 
 // API serves the agent's API and metrics; see package api. On the unix socket it serves root and the members of one
@@ -179,6 +182,7 @@ func (s *API) handler() http.Handler {
 		}
 		write(w, http.StatusOK, status)
 	})
+	mux.HandleFunc("GET /v1/translations", s.translations)
 	mux.HandleFunc("GET /v1/events", s.events)
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.TLS != nil {
@@ -187,6 +191,22 @@ func (s *API) handler() http.Handler {
 		}
 		mux.ServeHTTP(w, r)
 	})
+}
+
+func (s *API) translations(w http.ResponseWriter, r *http.Request) {
+	addr, err := netip.ParseAddr(r.FormValue("address"))
+	if err != nil {
+		write(w, http.StatusBadRequest, api.Error{Error: "address: " + err.Error()})
+		return
+	}
+	var all []api.Translation
+	if s.Translations != nil {
+		if all, err = s.Translations(r.Context(), addr, r.FormValue("own") == "true"); err != nil {
+			write(w, http.StatusBadGateway, api.Error{Error: err.Error()})
+			return
+		}
+	}
+	write(w, http.StatusOK, append([]api.Translation{}, all...))
 }
 
 func write(w http.ResponseWriter, code int, v any) {
