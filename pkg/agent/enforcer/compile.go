@@ -249,7 +249,7 @@ func (t *Task) compile(networks map[string]*network) (guard.Policies, []api.Isol
 			}
 			maps.Copy(out.Rules, p.Rules)
 			t.setOwners(out.Owners, networks[key], p)
-			found.addUnguarded(networks[key], p.Isolating)
+			found.addUnguarded(networks[key], p.input, p.Isolating)
 		}
 		isolated = append(isolated, t.setEndpoints(out.Endpoints, networks[key], all.parts[key])...)
 	}

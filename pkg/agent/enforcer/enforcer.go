@@ -63,6 +63,8 @@ type Source interface {
 	Unreported() []ipam.AttachmentRecord
 	// Warn reports an invalid policy to its author. It does not block.
 	Warn(*policy.PolicyError)
+	// WarnUnused does the same for a valid policy that has no effect.
+	WarnUnused(p policy.Object, reason, note string)
 	// Problems returns what is wrong with the policies, as far as the last call of Pods has shown. It leaves out what only
 	// the compiler finds.
 	Problems() []api.Problem

@@ -65,6 +65,8 @@ func (s *source) Any() bool    { return len(s.policies)+len(s.cluster) > 0 }
 
 func (s *source) Warn(e *policy.PolicyError) { s.warned[e.Policy.GetNamespace()] = true }
 
+func (s *source) WarnUnused(policy.Object, string, string) {}
+
 func (s *source) Problems() []api.Problem { return nil }
 
 func (s *source) Describe(pod types.NamespacedName) string { return "pod " + pod.String() }

@@ -230,6 +230,9 @@ func (s *Files) Unreported() []ipam.AttachmentRecord { return nil }
 // Warn does nothing: the author of a file reads the problems of the host.
 func (s *Files) Warn(*policy.PolicyError) {}
 
+// WarnUnused does nothing either.
+func (s *Files) WarnUnused(policy.Object, string, string) {}
+
 // Problems returns what is wrong with the files, and what policies name in vain.
 func (s *Files) Problems() []api.Problem {
 	latest := s.latest.Load()

@@ -75,6 +75,10 @@ func TestKubernetesProblems(t *testing.T) {
 		if all := strings.Join(watched, " "); strings.Contains(all, "pods?;") == tt.local || tt.local && strings.Contains(all, "services") {
 			t.Errorf("%s: the node watches %s", tt.name, all)
 		}
+		testutil.Eventually(t, tt.name+": an event of the policy", func() bool {
+			events, err := c.Dynamic.Resource(kube.EventResource).Namespace("shop").List(t.Context(), metav1.ListOptions{})
+			return err == nil && len(events.Items) == 1 && (events.Items[0].Object["reason"] == "PolicyNotEnforced") == (tt.want == unguarded)
+		})
 		if err := c.Dynamic.Resource(policies).Namespace("shop").Delete(t.Context(), "p", metav1.DeleteOptions{}); err != nil {
 			t.Fatal(err)
 		}

@@ -25,15 +25,17 @@ type findings struct {
 	invalid []*policy.PolicyError
 	// unguarded are the pods that a policy selects on a network where they have no guard.
 	unguarded map[policyOn][]types.NamespacedName
+	// objects has the policies of such networks.
+	objects map[policyOn]policy.Object
 }
 
 // policyOn is a policy, as policy.NameOf has it, on a network.
 type policyOn struct{ policy, network string }
 
 // addUnguarded adds the pods of a network that policies would isolate if they had guard.
-func (f *findings) addUnguarded(n *network, isolating map[types.NamespacedName]policy.Names) {
+func (f *findings) addUnguarded(n *network, in policy.Input, isolating map[types.NamespacedName]policy.Names) {
 	if f.unguarded == nil {
-		f.unguarded = make(map[policyOn][]types.NamespacedName)
+		f.unguarded, f.objects = make(map[policyOn][]types.NamespacedName), make(map[policyOn]policy.Object)
 	}
 	for pod, by := range isolating {
 		if !slices.ContainsFunc(n.pods[pod], func(e endpoint) bool { return e.index == 0 && !e.isNew }) {
@@ -44,9 +46,19 @@ func (f *findings) addUnguarded(n *network, isolating map[types.NamespacedName]p
 			f.unguarded[key] = append(f.unguarded[key], pod)
 		}
 	}
+	if len(f.unguarded) == 0 {
+		return
+	}
+	for _, p := range in.Policies {
+		f.objects[policyOn{policy.NameOf(p), n.name}] = p
+	}
+	for _, p := range in.ClusterPolicies {
+		f.objects[policyOn{policy.NameOf(p), n.name}] = p
+	}
 }
 
-// problems returns the findings and the problems of their source, sorted. networks are those of the datastore.
+// problems returns the findings and the problems of their source, sorted, and tells the authors of policies without effect. networks
+// are those of the datastore.
 func (f findings) problems(source Source, networks []datastore.Network) []api.Problem {
 	out := state.Status{Problems: slices.Clone(source.Problems())}
 	for _, e := range f.invalid {
@@ -69,6 +81,9 @@ func (f findings) problems(source Source, networks []datastore.Network) []api.Pr
 		}
 		out.Problem("PolicyNotEnforced", fmt.Sprintf("policy %s has no effect on containers without guard on network %s: %s",
 			key.policy, key.network, strings.Join(names, ", ")), fix)
+		if p := f.objects[key]; p != nil { // without the names: the events of a ClusterNetworkPolicy are in the namespace default
+			source.WarnUnused(p, "PolicyNotEnforced", fmt.Sprintf("It has no effect on pods without guard on network %s; %s", key.network, fix))
+		}
 	}
 	slices.SortFunc(out.Problems, func(a, b api.Problem) int { return cmp.Compare(a.String(), b.String()) })
 	return slices.Compact(out.Problems) // a policy may be invalid on several networks
@@ -116,7 +131,7 @@ func (t *Task) checkLocal(ctx context.Context, now *state.Snapshot) error {
 			return err
 		}
 		out, _ := new(policy.Compiler).Compile(in) // without guard, an invalid policy has no more effect than a valid one
-		found.addUnguarded(n, out.Isolating)
+		found.addUnguarded(n, in, out.Isolating)
 	}
 	t.ofPolicies = found.problems(t.local, now.Cluster.Networks)
 	return nil

@@ -393,7 +393,7 @@ func (p *Policies) Problems() []api.Problem { return p.problems }
 // Describe returns what people call a pod.
 func (p *Policies) Describe(pod types.NamespacedName) string { return "pod " + pod.String() }
 
-// recordInvalid records the events of Warn and reportUnused until ctx ends.
+// recordInvalid records the events of Warn and WarnUnused until ctx ends.
 func (p *Policies) recordInvalid(ctx context.Context) {
 	for {
 		select {
@@ -402,7 +402,7 @@ func (p *Policies) recordInvalid(ctx context.Context) {
 		case e := <-p.invalid:
 			p.client.Warn(ctx, referenceToPolicy(e.Policy), "InvalidPolicy", "Until this is corrected, "+e.Effect("pods")+": "+e.Error())
 		case u := <-p.unused:
-			p.client.Warn(ctx, referenceToPolicy(u.policy), "PolicyNotApplied", u.note)
+			p.client.Warn(ctx, referenceToPolicy(u.policy), u.reason, u.note)
 		}
 	}
 }

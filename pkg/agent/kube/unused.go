@@ -13,10 +13,18 @@ import (
 	"github.com/underlay-cni/underlay/pkg/agent/policy"
 )
 
-// unusedPolicy is a valid policy that does not apply to a network that it names, or that names none.
+// unusedPolicy is a valid policy that does not apply where its author expects it, with the reason and the note of the event.
 type unusedPolicy struct {
-	policy policy.Object
-	note   string
+	policy       policy.Object
+	reason, note string
+}
+
+// WarnUnused has an event recorded about a valid policy that has no effect. It does not wait for the API server.
+func (p *Policies) WarnUnused(n policy.Object, reason, note string) {
+	select {
+	case p.unused <- unusedPolicy{n, reason, note}:
+	default: // the next sync reports it
+	}
 }
 
 // reportUnused notes such policies as problems, and has events recorded. So that not every node reports each of them, it looks
@@ -38,10 +46,7 @@ func (p *Policies) reportUnused(attachments []ipam.AttachmentRecord) {
 		}
 		p.problems = append(p.problems, api.Problem{Name: "PolicyNotApplied", Fix: fix,
 			Message: fmt.Sprintf("%s %s %s", referenceToPolicy(n).Kind, cache.MetaObjectToName(n), what)})
-		select {
-		case p.unused <- unusedPolicy{n, "It " + what + "; " + fix}:
-		default: // the next sync reports it
-		}
+		p.WarnUnused(n, "PolicyNotApplied", "It "+what+"; "+fix)
 	}
 	for _, o := range p.policies.GetStore().List() {
 		n := o.(*decodedPolicy)

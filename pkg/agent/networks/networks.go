@@ -6,8 +6,10 @@ package networks
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"maps"
 	"net/netip"
+	"slices"
 
 	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/datastore"
@@ -34,10 +36,17 @@ func (t Task) Sync(ctx context.Context, now *state.Snapshot) (state.Status, erro
 		return state.Status{}, err
 	}
 	want := statesOf(now)
-	if now.Ledger.Networks != nil && maps.Equal(want, now.Ledger.Networks) {
-		return state.Status{}, nil
+	var out state.Status
+	for _, name := range slices.Sorted(maps.Keys(want)) {
+		// Without the controller, the status of the Network cannot say it.
+		if s := want[name]; s.Reason == unpublished+"; "+seeController && !s.Excluded {
+			out.Problem("ServicesNotPublished", fmt.Sprintf("no pod starts on network %q: %s", name, unpublished), seeController)
+		}
 	}
-	return state.Status{}, t.Ledger.SetNetworks(ctx, want)
+	if now.Ledger.Networks != nil && maps.Equal(want, now.Ledger.Networks) {
+		return out, nil
+	}
+	return out, t.Ledger.SetNetworks(ctx, want)
 }
 
 // writeServices writes the lists that the rules of the host have. Routes must follow the rules: conntrack keeps the translation
@@ -52,13 +61,19 @@ func (t Task) writeServices(ctx context.Context, now *state.Snapshot) error {
 	return t.Ledger.SetServices(ctx, lists)
 }
 
+// Why a network has no Services, and what to do. A controller that does not run has no log.
+const (
+	unpublished   = "the controller has not published the addresses of Services"
+	seeController = "see whether it runs, and its log: kubectl get --namespace underlay deployment/underlay-controller"
+)
+
 // servicesReason returns why the ledger has no Services of a network that needs them; "" if it has.
 func servicesReason(n datastore.Network, now *state.Snapshot) string {
 	switch _, known := now.Firewall.Services[n.Name]; {
 	case known || !now.AsUsed(n).HasServices():
 		return ""
 	case now.Firewall.Services == nil:
-		return "the controller has not published the addresses of Services; see: kubectl logs --namespace underlay deployment/underlay-controller"
+		return unpublished + "; " + seeController
 	}
 	return "the agent has not written the rules for Services yet"
 }

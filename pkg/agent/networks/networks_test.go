@@ -80,8 +80,12 @@ func TestServices(t *testing.T) {
 		now.Cluster.Networks = []datastore.Network{datastoretest.Network("pods", "type: Macvlan, macvlan: {parent: eth1}")}
 		now.Routing = &state.Routing{Networks: map[string]ipam.NetworkState{}}
 		now.Firewall = &state.Firewall{Masquerade: map[string]bool{}, Services: step.rules}
-		if _, err := (Task{l}).Sync(t.Context(), now); err != nil {
+		status, err := Task{l}.Sync(t.Context(), now)
+		if err != nil {
 			t.Fatal(err)
+		}
+		if reported := len(status.Problems) == 1 && status.Problems[0].Name == "ServicesNotPublished"; reported != (step.rules == nil) {
+			t.Errorf("step %d: problems %v", i, status.Problems)
 		}
 		s := statetest.Read(t, store).Ledger.Networks["pods"]
 		got, err := l.Services(t.Context(), "pods")
