@@ -25,6 +25,7 @@ import (
 	"github.com/underlay-cni/underlay/e2e/e2etest"
 	"github.com/underlay-cni/underlay/e2e/lab"
 	"github.com/underlay-cni/underlay/pkg/guard"
+	"github.com/underlay-cni/underlay/pkg/link"
 	"github.com/underlay-cni/underlay/pkg/testutil"
 )
 
@@ -616,6 +617,46 @@ func TestGuardPins(t *testing.T) {
 			t.Errorf("guard show prints no %q:\n%s", want, out)
 		}
 	}
+}
+
+// TestGuardUnload: when the last guarded container has gone, the programs can be taken from the parent and from netfilter. The next
+// ADD loads them again.
+func TestGuardUnload(t *testing.T) {
+	t.Parallel()
+	b := e2etest.NewLAN(t)
+	conf := e2etest.Conf(t, b.H1, e2etest.Keys{"guard": true})
+	one := e2etest.Attach(t, b.H1, "one", conf)
+	pins := pinsOf(t, b.H1)
+	unload := func() (left int) {
+		e2etest.WantOK(t, "Unload", b.H1.Do(func() error {
+			parent, err := net.InterfaceByName("eth1")
+			if err != nil {
+				return err
+			}
+			err = guard.Unload(t.Context(), b.H1.RunDir)
+			for name, egress := range map[string]bool{"from_network": false, "from_host": true} {
+				if id, _ := link.AttachedProgram(parent.Index, egress, name); id != 0 {
+					left++
+				}
+			}
+			return err
+		}))
+		for _, side := range []string{"ingress", "egress"} { // before Linux 6.6
+			left += strings.Count(e2etest.Exec(t, b.H1.Namespace, "tc", "filter", "show", "dev", "eth1", side), "direct-action")
+		}
+		if _, err := os.Stat(pins); err == nil {
+			left++
+		}
+		return left
+	}
+	if left := unload(); left != 3 {
+		t.Errorf("beside a container, %d are left of the two programs of the parent and the pins", left)
+	}
+	one.Del()
+	if left := unload(); left != 0 {
+		t.Errorf("%d are left of the two programs of the parent and the pins", left)
+	}
+	e2etest.PingBoth(t, e2etest.Attach(t, b.H1, "two", conf).Station, e2etest.HostStation(t, b.H2))
 }
 
 // TestGuardOtherVersion: only plugins replace the programs of another version, also for a DEL.

@@ -24,7 +24,7 @@ import (
 
 // Remove removes what agents leave when they end: routes to peers, VXLAN devices and the nftables table, and the routes that routers
 // keep to this node. It refuses, and changes nothing, while an agent runs or a container needs them. It may be called again. New
-// containers do not wait for network policies any more.
+// containers do not wait for network policies any more. The eBPF programs go, too, unless a container has guard.
 //
 // Sysctls, rules in the chains of others, and the names of interfaces stay.
 func Remove(ctx context.Context, c config.Config, log *slog.Logger) error {
@@ -63,7 +63,7 @@ func removeLocked(ctx context.Context, c config.Config, log *slog.Logger) error 
 		errs = append(errs, err)
 	}
 	all, err := vxlan.Segments(nil)
-	errs = append(errs, routing.Uninstall(ctx), firewall.Uninstall(ctx), guard.OpenAllNetworks(l.DataDir()), err)
+	errs = append(errs, routing.Uninstall(ctx), firewall.Uninstall(ctx), guard.OpenAllNetworks(l.DataDir()), guard.Unload(ctx, c.RunDir), err)
 	for _, vni := range all { // of containers that ended without a DEL
 		errs = append(errs, vxlan.RemoveSegment(nil, vni))
 	}

@@ -24,6 +24,9 @@ const NoFence = "a container with CAP_NET_ADMIN and no user namespace of its own
 	"give such containers a user namespace or, unless this host is itself a container, " +
 	"run underlayd on Linux 5.17 or newer with bpf in the list lsm= and without lockdown=confidentiality"
 
+// lockFile, in the run directory, keeps processes from using the programs at the same time.
+const lockFile = "guard.lock"
+
 // ErrNotLoaded is returned if no process has loaded the programs since the boot.
 var ErrNotLoaded = errors.New("the eBPF programs are not loaded")
 
@@ -63,7 +66,7 @@ func Load(ctx context.Context, runDir string) (*Guard, error) { return open(ctx,
 
 func open(ctx context.Context, runDir string, load bool) (_ *Guard, err error) {
 	g := &Guard{dir: dirOf(runDir), pins: pinsOf(runDir)}
-	if g.unlock, err = fileutil.LockFile(ctx, filepath.Join(runDir, "guard.lock")); err != nil {
+	if g.unlock, err = fileutil.LockFile(ctx, filepath.Join(runDir, lockFile)); err != nil {
 		return nil, err
 	}
 	if err = g.openPins(g.pins); errors.Is(err, fs.ErrNotExist) {

@@ -389,6 +389,10 @@ func TestForeignFilter(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+	must(t, h.DeleteFilter(index, false, filterPriority))
+	if id, _, err := h.FilterProgram(index, false); id != 0 || err != nil {
+		t.Errorf("program %d is left: %v", id, err)
+	}
 	if err := h.SetFilter(index, false, filterPriority, "cil_from_netdev", program.FD()); err != nil {
 		t.Fatal(err)
 	}

@@ -37,6 +37,23 @@ func AttachFirst(index int, egress bool, name string, program *ebpf.Program) err
 	return nil
 }
 
+// Detach undoes AttachFirst, if the link has a program with this name.
+func Detach(index int, egress bool, name string) error {
+	id, err := AttachedProgram(index, egress, name)
+	if err != nil || id == 0 {
+		return err
+	}
+	program, err := ebpf.NewProgramFromID(id)
+	if err != nil {
+		return err
+	}
+	defer program.Close()
+	if err := bpflink.RawDetachProgram(bpflink.RawDetachProgramOptions{Target: index, Program: program, Attach: tcx(egress)}); err != nil {
+		return fmt.Errorf("detach program %s from link %d: %w", name, index, err)
+	}
+	return nil
+}
+
 // AttachedProgram returns the ID of the program with this name that is attached to a link by tcx; 0 if there is none.
 func AttachedProgram(index int, egress bool, name string) (ebpf.ProgramID, error) {
 	found, err := bpflink.QueryPrograms(bpflink.QueryOptions{Target: index, Attach: tcx(egress)})

@@ -77,3 +77,14 @@ func (h *Handle) SetFilter(index int, egress bool, priority uint16, name string,
 	}
 	return nil
 }
+
+// DeleteFilter undoes SetFilter.
+func (h *Handle) DeleteFilter(index int, egress bool, priority uint16) error {
+	filter := &netlink.BpfFilter{FilterAttrs: netlink.FilterAttrs{
+		LinkIndex: index, Parent: filterParent(egress), Handle: filterHandle, Priority: priority, Protocol: unix.ETH_P_ALL,
+	}, Fd: -1}
+	if err := h.Do(func(n *netlink.Handle) error { return n.FilterDel(filter) }); err != nil {
+		return fmt.Errorf("delete the filter with priority %d of link %d: %w", priority, index, err)
+	}
+	return nil
+}
