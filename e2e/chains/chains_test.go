@@ -260,11 +260,27 @@ func TestPublishedPort(t *testing.T) {
 	tryChain(t, newScene(t, leaders[i]), follower{
 		name: "portmap", conf: e2etest.Keys{"type": "portmap", "masqAll": true, "capabilities": e2etest.Keys{"portMappings": true}},
 		capabilities: followers[0].capabilities,
-		ready: func(t *testing.T, s *scene) {
-			e2etest.Exec(t, s.H1.Namespace, "sysctl", "-qw", "net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1")
-		},
-		promise: portReached,
+		ready:        forward,
+		promise:      portReached,
 	}, exception{outcome: kept}, false)
+}
+
+// TestPublishedPortWithGuard: with guard, portmap needs no masquerade on macvlan and ipvlan.
+func TestPublishedPortWithGuard(t *testing.T) {
+	t.Parallel()
+	for _, kind := range []string{"macvlan", "ipvlan"} {
+		t.Run(kind, func(t *testing.T) {
+			t.Parallel()
+			portmap := followers[0]
+			portmap.ready = forward
+			tryChain(t, newScene(t, leader{kind, onLAN(e2etest.Keys{"type": kind, "guard": true})}), portmap, exception{outcome: kept}, false)
+		})
+	}
+}
+
+func forward(t *testing.T, s *scene) {
+	t.Helper()
+	e2etest.Exec(t, s.H1.Namespace, "sysctl", "-qw", "net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1")
 }
 
 // tryChain attaches and detaches a container once for each of ends. Where ends is true,

@@ -78,7 +78,7 @@ func TestClusterNetworkPolicy(t *testing.T) {
 
 	c.kubectl("create", "-f", crd)
 	c.kubectl("wait", "--for=condition=Established", "-f", crd)
-	c.apply(commands(t, "conf/docs/guides/kubernetes-network-policies.md", "## Policies of the administrator", "yaml"))
+	c.script(commands(t, "conf/docs/guides/kubernetes-network-policies.md", "### Keep tenants apart", "sh"))
 	c.eventually("the policy applies", reaches(primary, false))
 	c.eventually("the secondary network stays open", reaches(lan, true))
 
