@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"net/netip"
+	"slices"
 
 	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
 )
@@ -16,8 +17,14 @@ type ServiceAddressSet struct {
 
 // ServiceAddresses is a v1alpha1.ServiceAddressSetSpec with parsed values.
 type ServiceAddresses struct {
-	Prefixes []netip.Prefix `json:"prefixes,omitempty"`
-	Omitted  int            `json:"omitted"`
+	Prefixes     []netip.Prefix `json:"prefixes,omitempty"`
+	ServiceCIDRs []netip.Prefix `json:"serviceCIDRs,omitempty"`
+	Omitted      int            `json:"omitted"`
+}
+
+// Equal reports whether two have the same addresses.
+func (a ServiceAddresses) Equal(b ServiceAddresses) bool {
+	return slices.Equal(a.Prefixes, b.Prefixes) && slices.Equal(a.ServiceCIDRs, b.ServiceCIDRs) && a.Omitted == b.Omitted
 }
 
 // The controller may be of a newer version, so unknown fields are ignored.

@@ -3,7 +3,6 @@ package controller
 import (
 	"context"
 	"fmt"
-	"slices"
 	"time"
 
 	"github.com/underlay-cni/underlay/ipam/datastore"
@@ -30,7 +29,7 @@ func (t *term) syncServices(ctx context.Context, c *cluster) {
 				"remove externalIPs, or use adjacent addresses", want.Omitted, v1alpha1.MaxServicePrefixes))
 	}
 	t.warnedOfOmitted = have != nil && want.Omitted > 0
-	if have != nil && have.Omitted == want.Omitted && slices.Equal(have.Prefixes, want.Prefixes) && c.invalid[datastore.ServiceAddressKind] == nil {
+	if have != nil && have.ServiceAddresses.Equal(want) && c.invalid[datastore.ServiceAddressKind] == nil {
 		return
 	}
 	if t.isDue(t.servicesWritten.Add(max(servicesInterval, time.Duration(len(c.nodes))*servicesIntervalPerNode))) &&

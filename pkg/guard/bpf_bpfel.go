@@ -197,7 +197,8 @@ type bpfMembership struct {
 type bpfNetwork uint32
 
 const (
-	bpfNetworkSERVICES bpfNetwork = 4294967295
+	bpfNetworkCLUSTER_IPS bpfNetwork = 4294967294
+	bpfNetworkSERVICES    bpfNetwork = 4294967295
 )
 
 type bpfParent struct {

@@ -483,3 +483,18 @@ func TestOwner(t *testing.T) {
 		})
 	}
 }
+
+// TestClusterIPs: a container that may reach every address cannot have another node translate a cluster IP.
+func TestClusterIPs(t *testing.T) {
+	g, _, all := newStations(t, func(e *Endpoint) { e.HostAccess = true })
+	isolated, open := all[0], all[1]
+	must(t, g.SetPolicies(Policies{Rules: map[Rule]struct{}{anyEgress: {}}, ClusterIPs: prefixes("10.96.0.0/16", "fd00:96::/112"),
+		Endpoints: map[int]EndpointPolicy{isolated.Index: {Egress: true}, open.Index: {}}}, nil))
+	for peer, isClusterIP := range map[string]bool{"10.96.0.1": true, "fd00:96::1": true, "10.97.0.1": false, "fd00:97::1": false} {
+		d := segment(40000, 80, synFlag, 1, 0, "").with(peer, 64)
+		toHost := slices.Concat(isolated.Parent.MAC, isolated.frame(d, true)[6:])
+		if isolated.sends(d) == isClusterIP || !open.sends(d) || !isolated.passes(g.programs.FromContainer, isolated.Index, toHost) {
+			t.Errorf("%s: want it to pass to the host, without a policy, and to another machine unless it is a cluster IP", peer)
+		}
+	}
+}

@@ -28,6 +28,8 @@ type Policies struct {
 	// Services have the addresses that the host may translate, beside its own; at most 65,536. On a parent with ipvlan links, which get
 	// frames to the host's MAC, the host gets a packet that no rule allows only if it is for one of these.
 	Services []netip.Prefix
+	// ClusterIPs are the part of Services that every node translates. An isolated container reaches them through its own host only.
+	ClusterIPs []netip.Prefix
 	// Seed: the first policy of a running container applies only after Guard.Seed has read its connections. Without Seed, it applies at once,
 	// and the next packet of each connection counts as the first.
 	Seed bool
@@ -122,8 +124,10 @@ func (p Policies) entries() tables {
 		owner := p.Owners[n]
 		identities[prefixKey(n.Network, n.Prefix)] = bpfIdentity{Number: identity, Index: uint32(owner.Index), Unselected: owner.Unselected}
 	}
-	for _, prefix := range p.Services {
-		identities[prefixKey(uint32(bpfNetworkSERVICES), prefix)] = bpfIdentity{Number: 1}
+	for network, prefixes := range map[bpfNetwork][]netip.Prefix{bpfNetworkSERVICES: p.Services, bpfNetworkCLUSTER_IPS: p.ClusterIPs} {
+		for _, prefix := range prefixes {
+			identities[prefixKey(uint32(network), prefix)] = bpfIdentity{Number: 1}
+		}
 	}
 	return tables{rules, identities}
 }

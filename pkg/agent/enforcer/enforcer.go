@@ -394,6 +394,9 @@ func (t *Task) enforce(ctx context.Context, now *state.Snapshot, h *rtnl.Handle,
 	tables, isolated, found := t.compile(networks)
 	t.ofPolicies = found.problems(t.source, now.Cluster.Networks)
 	tables.Seed, tables.Services = true, t.servicePrefixes(now)
+	if set := now.Cluster.ServiceAddresses; set != nil {
+		tables.ClusterIPs = set.ServiceCIDRs
+	}
 	if loaded {
 		g, err := guard.Open(ctx, t.Ledger.RunDir())
 		if err != nil {

@@ -45,6 +45,14 @@ type ServiceAddressSetSpec struct {
 	// +optional
 	Prefixes []string `json:"prefixes,omitempty"`
 
+	// ServiceCIDRs are the part of prefixes that has the cluster IPs. Every node translates these, so a pod with an egress policy
+	// reaches them through its own node only.
+	// +kubebuilder:validation:MaxItems=4096
+	// +kubebuilder:validation:items:MaxLength=49
+	// +listType=atomic
+	// +optional
+	ServiceCIDRs []string `json:"serviceCIDRs,omitempty"`
+
 	// Omitted is the number of addresses for which there is no room. The first to be left out are the externalIPs of the
 	// namespaces that have the most. Pods send to these addresses as to any other machine.
 	// +kubebuilder:validation:Minimum=0

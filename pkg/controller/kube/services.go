@@ -96,7 +96,8 @@ func merge(cidrs []*networkingv1.ServiceCIDR, services []*corev1.Service) datast
 			prefixes = with(addrs[:taken])
 		}
 	}
-	return datastore.ServiceAddresses{Prefixes: prefixes[:min(len(prefixes), v1alpha1.MaxServicePrefixes)], Omitted: len(addrs) - taken}
+	limit := func(all []netip.Prefix) []netip.Prefix { return all[:min(len(all), v1alpha1.MaxServicePrefixes)] }
+	return datastore.ServiceAddresses{Prefixes: limit(prefixes), ServiceCIDRs: limit(ranges.Prefixes()), Omitted: len(addrs) - taken}
 }
 
 // rankAddresses returns each unicast address of the Services once: first those of load balancers, which a controller assigns, then

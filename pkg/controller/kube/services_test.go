@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -36,8 +37,10 @@ func TestServiceAddresses(t *testing.T) {
 		ctx, create := f.Context(), metav1.CreateOptions{}
 		want := func(prefixes string, versions int64) {
 			f.Helper()
-			if got, n := f.published(); got != `{"prefixes":[`+prefixes+`],"omitted":0}` || n != versions {
-				f.Errorf("version %d is %s, want version %d with %s", n, got, versions, prefixes)
+			all := strings.Split(prefixes, ",") // the first and the last are ServiceCIDRs
+			spec := fmt.Sprintf(`{"prefixes":[%s],"serviceCIDRs":[%s,%s],"omitted":0}`, prefixes, all[0], all[len(all)-1])
+			if got, n := f.published(); got != spec || n != versions {
+				f.Errorf("version %d is %s, want version %d with %s", n, got, versions, spec)
 			}
 		}
 		balanced := service("balanced")

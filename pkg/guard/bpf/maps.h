@@ -187,9 +187,9 @@ struct identity {
 	// If the address is that of a container of this host: its index, and the number that applies when it is gone.
 	__u32 index, unselected;
 };
-// On this network, the addresses of Services have an identity, and no others.
-enum network { SERVICES = 0xffffffff };
-MAP(identities, BPF_MAP_TYPE_LPM_TRIE, struct prefix_key, struct identity, 2000000 + 65536, BPF_F_NO_PREALLOC);
+// On these networks, the cluster IPs and all addresses of Services have an identity, and no others.
+enum network { CLUSTER_IPS = 0xfffffffe, SERVICES };
+MAP(identities, BPF_MAP_TYPE_LPM_TRIE, struct prefix_key, struct identity, 2000000 + 2 * 65536, BPF_F_NO_PREALLOC);
 
 // As the container sees it.
 enum direction {

@@ -314,6 +314,9 @@ __noinline enum reason check_first(struct __sk_buff *skb, const struct endpoint 
 	bool to_group = !tcp && is_to_group(endpoint, packet);
 	if (endpoint->flags & SEEDING && !(tcp && is_request(packet)))
 		return PASS; // it does not show the direction
+	// Another node would translate it, too, and no policy would see the server.
+	if (egress && !packet->via_host && endpoint->flags & HOST_ACCESS && is_isolated(endpoint, EGRESS) && identity_of(skb, CLUSTER_IPS, &key->remote))
+		return POLICY;
 	__u32 revision = counter(REVISION); // before the rules, which may change meanwhile
 	if (!may_begin(skb, endpoint, key, 0, direction)) {
 		bool may_answer = !to_group && (packet->protocol == IPPROTO_UDP || is_echo_reply(packet));

@@ -2302,6 +2302,16 @@ spec:
                 maxItems: 4096
                 type: array
                 x-kubernetes-list-type: atomic
+              serviceCIDRs:
+                description: |-
+                  ServiceCIDRs are the part of prefixes that has the cluster IPs. Every node translates these, so a pod with an egress policy
+                  reaches them through its own node only.
+                items:
+                  maxLength: 49
+                  type: string
+                maxItems: 4096
+                type: array
+                x-kubernetes-list-type: atomic
             type: object
         required:
         - spec
