@@ -17,7 +17,7 @@ spec:
 {{- if .Values.prometheusRule }}
 {{- /* The instructions are for hosts. Agents have no rights to change pools and nodes. */}}
 {{- $pod := printf "--namespace %s {{ $labels.pod }}" .Release.Namespace }}
-{{- $rules := .Files.Get "files/alerts.yaml" | replace "underlayctl apply" "kubectl edit ippools.underlay-cni.github.io" | replace "underlayctl node delete" "kubectl delete node" }}
+{{- $rules := print (.Files.Get "files/alerts.yaml") (.Files.Get "files/controller-alerts.yaml") | replace "underlayctl apply" "kubectl edit ippools.underlay-cni.github.io" | replace "underlayctl node delete" "kubectl delete node" }}
 {{- $rules = $rules | replace "journalctl --unit underlayd" (printf "kubectl logs %s" $pod) | replace "`underlayctl " (printf "`kubectl exec %s -- /underlayctl " $pod) }}
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
