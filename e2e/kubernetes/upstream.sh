@@ -55,7 +55,7 @@ images() (
 	done
 	echo 'root:x:0:0::/:/bin/sh' >"$root/etc/passwd"
 	image pause registry.test/pause:1 '/bin/busybox sleep infinity'
-	image busybox "$(grep /busybox: "$out/image-names")" ''
+	image busybox registry.test/busybox:1 ''
 	# Debian's tools stand for Alpine's.
 	cp "$out"/{agnhost,localhost.crt,localhost.key} "$root/"
 	cp "$COREDNS" "$root/coredns"

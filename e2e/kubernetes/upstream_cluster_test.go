@@ -130,7 +130,9 @@ func startUpstreamCluster(t testing.TB, nodes int, r results) *upstreamCluster {
 	lock.Close()
 
 	images := likeAgnhost.FindAllString(c.built("image-names"), -1)
+	busybox := regexp.MustCompile(`.*/busybox:.*`).FindAllString(c.built("image-names"), -1)
 	for i, n := range c.nodes {
+		c.shell(n, "ctr --namespace k8s.io images tag registry.test/busybox:1 "+strings.Join(busybox, " "))
 		c.shell(n, "sysctl -qw net.ipv6.conf.all.forwarding=1; ip route add default via 2001:db8::1; "+
 			"ctr --namespace k8s.io images tag registry.test/agnhost:1 "+strings.Join(images, " "))
 		c.kubectl("label", "node", n.name, fmt.Sprint("topology.kubernetes.io/zone=zone-", i%3))
