@@ -80,6 +80,7 @@ func waitCondition(t *testing.T, api *testutil.APIServer, o object) {
 func TestKubernetesRefuses(t *testing.T) {
 	t.Parallel()
 	c, api := e2etest.NewKubernetesCluster(t, 1)
+	c.Apply(lab.ServiceAddresses("10.96.0.0/16")) // this API server has no Services, so the controller publishes none
 	controls := slices.Concat(existing, valid)
 	for _, o := range controls {
 		if err := write(t, api, o); err != nil {
