@@ -327,6 +327,8 @@ test-guest: root packages kernel ## conformance, and tests for which most kernel
 
 # What the tests of guard need when they run in QEMU, where compiling takes hours.
 DEBIAN_KERNELS := /var/cache/underlay
+# The tests of guard that need Linux 6.4, which Debian 12 has not.
+NEEDS_HOOK := AnswerWithoutFlow|EgressBesideIpvlan|ExternalIP|FlowWithoutService|NotItself|OtherWayIntoHost|PortOfHost|ServiceOlderConnection|SharedAddress|TranslatedEgress
 
 .PHONY: test-debian
 test-debian: PACKAGES := ca-certificates debian-archive-keyring qemu-system-x86 busybox-static kmod xz-utils iproute2 iputils-ping procps nftables ipvsadm ethtool keepalived clang-14 libbpf-dev linux-libc-dev
@@ -345,7 +347,7 @@ test-debian: root packages ## tests of guard on the stock kernels of Debian 12 a
 	for release in $(or $(RELEASES),bookworm trixie); do
 		$(call section,guard on $$release)
 		boot $$release pkg/guard . -test.skip TestWireWithoutCheck -frames 10000
-		boot $$release e2e/guard TestGuard
+		boot $$release e2e/guard TestGuard $$([ $$release != bookworm ] || echo -test.skip '^TestGuard($(NEEDS_HOOK))$$')
 		boot $$release pkg/agent/enforcer TestFence
 	done
 	$(call section,guard on trixie with lockdown)

@@ -285,24 +285,23 @@ func (g *proxiedHost) waitUntilConnects(client e2etest.Station, to way, want boo
 	})
 }
 
-// requireHook skips a test on the kernels for which the documents say that policies do not see translations.
+// requireHook ends a test that needs Linux 6.4. `make test-debian` has a list of these.
 func (g *proxiedHost) requireHook() {
 	g.T.Helper()
-	if guard.HasHook(g.RunDir) {
-		return
+	if !guard.HasHook(g.RunDir) {
+		g.T.Fatal("the kernel has refused the program in netfilter, which needs Linux 6.4")
 	}
-	var u unix.Utsname
-	var major, minor int
-	e2etest.WantOK(g.T, "uname", unix.Uname(&u))
-	if _, _ = fmt.Sscanf(unix.ByteSliceToString(u.Release[:]), "%d.%d", &major, &minor); major > 6 || major == 6 && minor >= 4 {
-		g.T.Fatal("the kernel has refused the program in netfilter")
-	}
-	g.setPolicy("lan", denyAll)
-	e2etest.Eventually(g.T, "status names the limit", func() bool {
+}
+
+// TestGuardNoticeOfOldKernel: status says so exactly if egress policies do not see translations.
+func TestGuardNoticeOfOldKernel(t *testing.T) {
+	t.Parallel()
+	g := newProxiedHost(t, policySpecs{})
+	g.refuse("lan", "egress: []", g.pod("client", "lan", 101, nil), direct(g.far))
+	e2etest.Eventually(t, "status fits the kernel", func() bool {
 		out, _ := g.TryCtl("status")
-		return strings.Contains(out, "Linux 6.4")
+		return strings.Contains(out, "Linux 6.4") != guard.HasHook(g.RunDir)
 	})
-	g.T.Skip("Linux before 6.4 has no programs in netfilter, and status says so")
 }
 
 // guardedKinds are the keys of the guarded links on a parent.
