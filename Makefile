@@ -413,7 +413,7 @@ kubernetes: hyperkube
 test-kubernetes: PACKAGES := ca-certificates procps busybox-static bird2 containerd runc etcd-server iproute2 iputils-ping iptables nftables
 test-kubernetes: root packages kubernetes ## tests in a Kubernetes cluster (RUN=TestName)
 	@$(call section,tests in Kubernetes)
-	go test -count=1 -timeout 45m ./e2e/kubernetes -programs $(KUBERNETES) -test.run '$(RUN)'
+	go test -count=1 -timeout 60m ./e2e/kubernetes -programs $(KUBERNETES) -test.run '$(RUN)'
 
 # The suites, images and results of test-upstream.
 UPSTREAM := $(abspath $(BIN))/upstream
