@@ -29,7 +29,7 @@ metadata:
   name: underlayd
 rules:
   - apiGroups: [underlay-cni.github.io]
-    resources: [ippools, networks, bgpconfigurations, serviceaddresssets]
+    resources: [ippools, networks, bgpconfigurations, serviceaddresssets, controllersets]
     verbs: [get, list, watch]
   - apiGroups: [underlay-cni.github.io]
     resources: [ipblocks]
@@ -114,7 +114,7 @@ rules:
   - apiGroups: [""]
     resources: [namespaces]
     verbs: [list, watch]
-  # It publishes the addresses of all Services for the agents.
+  # It publishes the addresses of all Services for the agents, and its own.
   - apiGroups: [""]
     resources: [services]
     verbs: [list, watch]
@@ -122,7 +122,7 @@ rules:
     resources: [servicecidrs]
     verbs: [list, watch]
   - apiGroups: [underlay-cni.github.io]
-    resources: [serviceaddresssets]
+    resources: [serviceaddresssets, controllersets]
     verbs: [get, list, watch, create, update]
 ---
 # Source: underlay/templates/rbac.yaml
@@ -137,7 +137,7 @@ metadata:
     rbac.authorization.k8s.io/aggregate-to-admin: "true"
 rules:
   - apiGroups: [underlay-cni.github.io]
-    resources: [ippools, networks, ipblocks, nodeendpoints, nodestates, bgpconfigurations, serviceaddresssets]
+    resources: [ippools, networks, ipblocks, nodeendpoints, nodestates, bgpconfigurations, serviceaddresssets, controllersets]
     verbs: [get, list, watch]
   - apiGroups: [k8s.cni.cncf.io]
     resources: [network-attachment-definitions, multi-networkpolicies]
@@ -305,7 +305,7 @@ metadata:
   name: underlay-controller
   namespace: underlay
 spec:
-  # One leads. Another one takes over within 20 seconds.
+  # All serve agents, and one leads. Another one takes over within 20 seconds.
   replicas: 2
   # A new pod may need the node of an old one: the others have a replica already.
   strategy:
@@ -343,7 +343,11 @@ spec:
             - --namespace=underlay
             - --log-level=info
             - --probe-socket=/run/underlay/probes.sock
-          # The probes take no port of the node, so that a cluster with one node runs all replicas.
+            - --address=$(ADDRESSES)
+            - --port=9144
+          env:
+            - {name: ADDRESSES, valueFrom: {fieldRef: {fieldPath: status.podIPs}}}
+          # The probes take no port of the node, and replicas share the one for agents. So a cluster with one node runs all.
           livenessProbe:
             exec: {command: [/underlay-controller, probe, healthz, --probe-socket=/run/underlay/probes.sock]}
             periodSeconds: 30

@@ -364,7 +364,7 @@ func TestKubernetesRights(t *testing.T) {
 	}
 	want := map[string][]string{
 		"ClusterRole underlayd": {
-			"[underlay-cni.github.io] [ippools networks bgpconfigurations serviceaddresssets] [get list watch]",
+			"[underlay-cni.github.io] [ippools networks bgpconfigurations serviceaddresssets controllersets] [get list watch]",
 			"[underlay-cni.github.io] [ipblocks] [get list watch create update delete]",
 			"[underlay-cni.github.io] [nodeendpoints nodestates] [get list watch create update]",
 			"[underlay-cni.github.io] [nodestates/status] [update]",
@@ -395,14 +395,14 @@ func TestKubernetesRights(t *testing.T) {
 			"[] [namespaces] [list watch]",
 			"[] [services] [list watch]",
 			"[networking.k8s.io] [servicecidrs] [list watch]",
-			"[underlay-cni.github.io] [serviceaddresssets] [get list watch create update]",
+			"[underlay-cni.github.io] [serviceaddresssets controllersets] [get list watch create update]",
 		},
 		"Role underlay-controller": {
 			"[coordination.k8s.io] [leases] [list create delete]",
 			"[coordination.k8s.io] [leases] [get update]",
 		},
 		"ClusterRole underlay-view": {
-			"[underlay-cni.github.io] [ippools networks ipblocks nodeendpoints nodestates bgpconfigurations serviceaddresssets] [get list watch]",
+			"[underlay-cni.github.io] [ippools networks ipblocks nodeendpoints nodestates bgpconfigurations serviceaddresssets controllersets] [get list watch]",
 			"[k8s.cni.cncf.io] [network-attachment-definitions multi-networkpolicies] [get list watch]",
 		},
 		"ClusterRole underlay-edit": {

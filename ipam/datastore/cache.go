@@ -3,6 +3,7 @@ package datastore
 import (
 	"context"
 	"errors"
+	"fmt"
 	"maps"
 	"math/rand/v2"
 	"reflect"
@@ -17,8 +18,8 @@ import (
 // firstDelay and maxDelay limit the exponential backoff.
 const firstDelay, maxDelay = time.Second, 30 * time.Second
 
-// Cache keeps copies of all pools, networks and nodes, and of selected blocks, states of nodes, BGP configurations and
-// addresses of Services, updated by watches. The copies may be out of date. Callers must not modify them.
+// Cache keeps copies of all pools, networks and nodes, and of selected blocks, states of nodes, BGP configurations,
+// addresses of Services and controllers, updated by watches. The copies may be out of date. Callers must not modify them.
 type Cache struct {
 	backend  Backend
 	pools    *collection[Pool]
@@ -30,6 +31,7 @@ type Cache struct {
 	nodeStates  selection[NodeState]
 	bgp         selection[BGPConfiguration]
 	services    selection[ServiceAddressSet]
+	controllers selection[ControllerSet]
 	ctx         context.Context // of Run; nil while it does not run
 	running     sync.WaitGroup
 	subscribers []subscriber
@@ -45,7 +47,7 @@ func NewCache(b Backend) *Cache {
 	c := &Cache{backend: b}
 	c.pools, c.networks, c.nodes = newCollection(c, pools, Selector{}), newCollection(c, networks, Selector{}), newCollection(c, nodes, Selector{})
 	c.blocks, c.nodeStates, c.bgp = newSelection(c, blocks), newSelection(c, nodeStates), newSelection(c, bgpConfigurations)
-	c.services = newSelection(c, serviceAddressSets)
+	c.services, c.controllers = newSelection(c, serviceAddressSets), newSelection(c, controllerSets)
 	return c
 }
 
@@ -60,6 +62,7 @@ func (c *Cache) Run(ctx context.Context) error {
 	c.nodeStates.startLocked()
 	c.bgp.startLocked()
 	c.services.startLocked()
+	c.controllers.startLocked()
 	c.mu.Unlock()
 	<-ctx.Done()
 	c.mu.Lock()
@@ -85,6 +88,13 @@ func (c *Cache) SelectBlocks(user string, selectors ...Selector) { c.blocks.set(
 // list is complete.
 func (c *Cache) Blocks(s Selector) (all []Block, ok bool) { return c.blocks.get(s) }
 
+// FollowBlocks has the cache keep the blocks of a selector for good, and call f with each change of one, in order. old is zero for a new
+// block, and updated for one that was deleted. f first gets the blocks that the cache has already. It must not call the cache.
+func (c *Cache) FollowBlocks(s Selector, f func(old, updated Block)) {
+	c.blocks.set(fmt.Sprint("follow ", s), []Selector{s})
+	c.blocks.collection(s).follow(f)
+}
+
 // SelectNodeStates is SelectBlocks for the states of nodes. An agent selects its own by name.
 func (c *Cache) SelectNodeStates(user string, selectors ...Selector) {
 	c.nodeStates.set(user, selectors)
@@ -92,6 +102,17 @@ func (c *Cache) SelectNodeStates(user string, selectors ...Selector) {
 
 // NodeStates is Blocks for the states of nodes.
 func (c *Cache) NodeStates(s Selector) (all []NodeState, ok bool) { return c.nodeStates.get(s) }
+
+// NodeState returns the state of a node if all are selected; else, or if it has none, the zero value.
+func (c *Cache) NodeState(id NodeID) NodeState {
+	all := c.nodeStates.collection(Selector{})
+	if all == nil {
+		return NodeState{}
+	}
+	all.mu.Lock()
+	defer all.mu.Unlock()
+	return all.objects[string(id)]
+}
 
 // SelectBGPConfigurations has the cache keep all BGP configurations, which only agents need.
 func (c *Cache) SelectBGPConfigurations() { c.bgp.set("", []Selector{{}}) }
@@ -111,6 +132,19 @@ func (c *Cache) SelectServiceAddresses() {
 func (c *Cache) ServiceAddresses() *ServiceAddressSet {
 	if all, _ := c.services.get(Selector{Name: v1alpha1.ServiceAddressSetName}); len(all) > 0 {
 		return &all[0]
+	}
+	return nil
+}
+
+// SelectControllers has the cache keep the ControllerSet.
+func (c *Cache) SelectControllers() {
+	c.controllers.set("", []Selector{{Name: v1alpha1.ControllerSetName}})
+}
+
+// Controllers returns those of the ControllerSet; nil if there is none, or it has not been read.
+func (c *Cache) Controllers() []Controller {
+	if all, _ := c.controllers.get(Selector{Name: v1alpha1.ControllerSetName}); len(all) > 0 {
+		return all[0].Controllers
 	}
 	return nil
 }
@@ -165,10 +199,15 @@ func (s selection[T]) startLocked() {
 	}
 }
 
-func (s selection[T]) get(selector Selector) (all []T, ok bool) {
+// collection returns nil if no user has set the selector.
+func (s selection[T]) collection(selector Selector) *collection[T] {
 	s.cache.mu.Lock()
-	c := s.collections[selector]
-	s.cache.mu.Unlock()
+	defer s.cache.mu.Unlock()
+	return s.collections[selector]
+}
+
+func (s selection[T]) get(selector Selector) (all []T, ok bool) {
+	c := s.collection(selector)
 	if c == nil || !c.state().listed {
 		return nil, false
 	}
@@ -196,7 +235,7 @@ type CacheStatus struct {
 func (c *Cache) Status() CacheStatus {
 	c.mu.Lock()
 	states := slices.Concat([]state{c.pools.state(), c.networks.state(), c.nodes.state()}, c.blocks.statesLocked(), c.nodeStates.statesLocked(),
-		c.bgp.statesLocked(), c.services.statesLocked())
+		c.bgp.statesLocked(), c.services.statesLocked(), c.controllers.statesLocked())
 	c.mu.Unlock()
 	out := CacheStatus{Synced: true}
 	for _, s := range states {
@@ -253,6 +292,8 @@ type collection[T interface{ meta() Meta }] struct {
 	invalid map[string]*InvalidObject
 	listed  bool
 	err     error // of the last list
+	// followers get each change.
+	followers []func(old, updated T)
 }
 
 type state struct {
@@ -269,6 +310,24 @@ func (c *collection[T]) state() state {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return state{listed: c.listed, err: c.err, invalid: slices.Collect(maps.Values(c.invalid))}
+}
+
+func (c *collection[T]) follow(f func(old, updated T)) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.followers = append(c.followers, f)
+	for _, o := range c.objects {
+		f(*new(T), o)
+	}
+}
+
+// reportLocked passes two versions of an object to the followers, if they differ.
+func (c *collection[T]) reportLocked(old, updated T) {
+	if old.meta() != updated.meta() {
+		for _, f := range c.followers {
+			f(old, updated)
+		}
+	}
 }
 
 func (c *collection[T]) all() []T {
@@ -350,6 +409,11 @@ func (c *collection[T]) replace(l List, err error) {
 	c.objects, c.invalid, c.sorted, c.listed = make(map[string]T, len(l.Objects)), make(map[string]*InvalidObject), nil, true
 	for _, o := range l.Objects {
 		c.setLocked(o, before)
+		c.reportLocked(before[o.Name], c.objects[o.Name])
+		delete(before, o.Name)
+	}
+	for _, old := range before {
+		c.reportLocked(old, *new(T))
 	}
 }
 
@@ -367,6 +431,7 @@ func (c *collection[T]) apply(events []Event) (changed bool) {
 			c.setLocked(e.Object, c.objects)
 		}
 		current, exists := c.objects[e.Name]
+		c.reportLocked(old, current)
 		changed = changed || c.selector.Node != "" || existed != exists || invalid != len(c.invalid) ||
 			!reflect.DeepEqual(significant(old), significant(current))
 		if c.sorted != nil {

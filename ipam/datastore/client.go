@@ -142,18 +142,25 @@ func Selects(s *metav1.LabelSelector, of map[string]string) bool {
 	return err == nil && selector.Matches(labels.Set(of))
 }
 
-// set creates or updates an object, whatever the datastore has, unless that has the same specification. with returns the
-// object with a Meta.
-func (k converter[T]) set(ctx context.Context, c Client, name string, with func(Meta) T) error {
+// set creates or updates an object, unless the datastore has the same specification. change returns the new object with
+// a Meta. It also gets the one that the datastore has; the zero value if that is missing or invalid.
+func (k converter[T]) set(ctx context.Context, c Client, name string, change func(Meta, T) T) error {
 	for {
+		var none T
 		old, err := c.Backend.Get(ctx, k.kind, name)
 		switch {
 		case errors.Is(err, ErrNotFound):
-			_, err = k.write(ctx, with(Meta{Name: name}), c.Backend.Create)
+			_, err = k.write(ctx, change(Meta{Name: name}, none), c.Backend.Create)
 		case err != nil:
 			return fmt.Errorf("%s %q: %w", k.kind, name, err)
-		case !equalJSON(old.Spec, k.encode(with(old.Meta)).Spec):
-			_, err = k.write(ctx, with(old.Meta), c.Backend.Update)
+		default:
+			have, invalid := k.decode(old)
+			if invalid != nil {
+				have = none
+			}
+			if want := change(old.Meta, have); !equalJSON(old.Spec, k.encode(want).Spec) {
+				_, err = k.write(ctx, want, c.Backend.Update)
+			}
 		}
 		if !errors.Is(err, ErrConflict) && !errors.Is(err, ErrExists) {
 			return err

@@ -57,11 +57,12 @@ const (
 	BGPKind       Kind = "BGPConfiguration"
 
 	ServiceAddressKind Kind = "ServiceAddressSet"
+	ControllerKind     Kind = "ControllerSet"
 )
 
 // Kinds returns all kinds, each before those that refer to it.
 func Kinds() []Kind {
-	return []Kind{PoolKind, NetworkKind, BGPKind, ServiceAddressKind, NodeKind, NodeStateKind, BlockKind}
+	return []Kind{PoolKind, NetworkKind, BGPKind, ServiceAddressKind, ControllerKind, NodeKind, NodeStateKind, BlockKind}
 }
 
 // Resource returns the name of the kind in paths and keys, such as "ippools".

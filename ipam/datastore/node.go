@@ -102,7 +102,7 @@ func (c Client) Nodes(ctx context.Context) ([]Node, error) { return nodes.list(c
 
 // SetNode creates or replaces the endpoint of a node, unless it is as the specification says.
 func (c Client) SetNode(ctx context.Context, id NodeID, s NodeSpec) error {
-	return nodes.set(ctx, c, string(id), func(m Meta) Node { return Node{m, s} })
+	return nodes.set(ctx, c, string(id), func(m Meta, _ Node) Node { return Node{m, s} })
 }
 
 // NodeState returns the state of a node.
@@ -117,7 +117,9 @@ func (c Client) NodeStates(ctx context.Context) ([]NodeState, error) {
 
 // SetEpoch creates the state of a node with an epoch, or changes its epoch.
 func (c Client) SetEpoch(ctx context.Context, id NodeID, epoch int64) error {
-	return nodeStates.set(ctx, c, string(id), func(m Meta) NodeState { return NodeState{Meta: m, Spec: v1alpha1.NodeStateSpec{Epoch: epoch}} })
+	return nodeStates.set(ctx, c, string(id), func(m Meta, _ NodeState) NodeState {
+		return NodeState{Meta: m, Spec: v1alpha1.NodeStateSpec{Epoch: epoch}}
+	})
 }
 
 // UpdateNodeStatus replaces the status of a node. The error is ErrConflict unless its state is still at s.UID and s.Revision.

@@ -111,6 +111,8 @@ func (o Object) Check() (err error) {
 		_, err = bgpConfigurations.decode(o)
 	case ServiceAddressKind:
 		_, err = serviceAddressSets.decode(o)
+	case ControllerKind:
+		_, err = controllerSets.decode(o)
 	case BlockKind:
 		_, err = blocks.decode(o)
 	case NodeKind:

@@ -41,5 +41,7 @@ var serviceAddressSets = converter[ServiceAddressSet]{ServiceAddressKind,
 
 // SetServiceAddresses creates or updates the ServiceAddressSet, unless it has these addresses.
 func (c Client) SetServiceAddresses(ctx context.Context, a ServiceAddresses) error {
-	return serviceAddressSets.set(ctx, c, v1alpha1.ServiceAddressSetName, func(m Meta) ServiceAddressSet { return ServiceAddressSet{m, a} })
+	return serviceAddressSets.set(ctx, c, v1alpha1.ServiceAddressSetName, func(m Meta, _ ServiceAddressSet) ServiceAddressSet {
+		return ServiceAddressSet{m, a}
+	})
 }

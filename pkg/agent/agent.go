@@ -40,6 +40,7 @@ import (
 	"github.com/underlay-cni/underlay/pkg/agent/conflicts"
 	"github.com/underlay-cni/underlay/pkg/agent/containerd"
 	"github.com/underlay-cni/underlay/pkg/agent/containers"
+	"github.com/underlay-cni/underlay/pkg/agent/controllers"
 	"github.com/underlay-cni/underlay/pkg/agent/enforcer"
 	"github.com/underlay-cni/underlay/pkg/agent/event"
 	"github.com/underlay-cni/underlay/pkg/agent/firewall"
@@ -61,6 +62,7 @@ import (
 	"github.com/underlay-cni/underlay/pkg/controller"
 	"github.com/underlay-cni/underlay/pkg/guard"
 	"github.com/underlay-cni/underlay/pkg/link"
+	"github.com/underlay-cni/underlay/pkg/stream"
 )
 
 // errAlreadyRunning is returned by lock when another agent uses the run directory.
@@ -77,6 +79,8 @@ type agent struct {
 	plugins server.Plugins
 	api     server.APIConfig
 	servers []*service
+	// controller is nil on plain hosts.
+	controller *stream.Client
 }
 
 // service is a part of the agent that is no task, since it does not act on snapshots: a server, for example.
@@ -109,6 +113,9 @@ func Run(ctx context.Context, c config.Config, pluginDir string, log *slog.Logge
 		}
 		defer func() { err = errors.Join(err, backend.Close()) }()
 		cache = datastore.NewCache(backend)
+		if c.Datastore.Kubernetes != nil {
+			a.controller = stream.NewClient(c.Node)
+		}
 	}
 	a.state = state.New(state.Config{Ledger: a.ledger, Log: log, DrainFile: c.DrainFile(), Cache: cache, Node: c.Node, Reaches: reaches(c),
 		Labels: c.Labels, PrimaryNetwork: c.PrimaryNetwork, Kubernetes: c.Datastore != nil && c.Datastore.Kubernetes != nil})
@@ -187,7 +194,7 @@ func (a *agent) addClusterTasks(backend datastore.Backend) error {
 		firewall.New(firewall.Config{Log: a.log, Registry: a.metrics, AcceptForwarded: a.AcceptForwarded}),
 		networks.Task{Ledger: a.ledger},
 		&readiness.Task{ProbeGuard: func() error { return guard.Probe(a.RunDir) }, RouteGet: readiness.RouteGet},
-		nodestatus.Task{Client: member.Client, Hostname: a.Hostname},
+		nodestatus.Task{Client: member.Client, Hostname: a.Hostname, PublicKey: a.controller.PublicKey()},
 		gateways.Task{Ledger: a.ledger, Log: a.log},
 	)
 	// The ledger is valid for one boot, and the agent creates it.
@@ -224,7 +231,7 @@ func (a *agent) addKubernetesTasks(policies *enforcer.Config) error {
 		conf.Namespace = k.Namespace
 	}
 	a.state.Add(conf, &node.Task{Client: cluster, Primary: a.PrimaryNetwork != ""}, &netstatus.Task{Client: cluster})
-	a.state.Add(&bgpconfig.Task{Config: a.Config, Kubernetes: cluster})
+	a.state.Add(&bgpconfig.Task{Config: a.Config, Kubernetes: cluster}, &controllers.Task{Client: a.controller})
 	a.plugins.Pods = &podnetworks.Resolver{Client: cluster, State: a.state, PrimaryNetwork: a.PrimaryNetwork}
 	a.plugins.Claimer = cluster.WithEvents(a.plugins.Claimer)
 	a.api.Translations = cluster.Translations

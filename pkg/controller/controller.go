@@ -29,6 +29,8 @@ import (
 type Config struct {
 	Backend datastore.Backend
 	Log     *slog.Logger
+	// Cache is one of NewCache that the caller runs. If it is nil, the controller has one only while it leads.
+	Cache *datastore.Cache
 	// Registry takes the metrics; nil for none.
 	Registry prometheus.Registerer
 	// Kubernetes is called each time that this process begins to lead; nil on plain hosts. The result calls changed when
@@ -83,6 +85,9 @@ type Controller struct {
 	blocks *block.Leader
 	usable map[string]ipam.Pool
 
+	// changed is the subscription to Config.Cache.
+	changed <-chan struct{}
+
 	notReady atomic.Pointer[error]
 	leads    prometheus.Gauge
 	actions  *prometheus.CounterVec
@@ -99,10 +104,22 @@ func New(conf Config) *Controller {
 	}
 	c.blocks = block.NewLeader(c.client, func() map[string]ipam.Pool { return c.usable })
 	c.notReady.Store(&errStarting)
+	if conf.Cache != nil {
+		c.changed = conf.Cache.SubscribeAll()
+	}
 	if conf.Registry != nil {
 		conf.Registry.MustRegister(c.leads, c.actions)
 	}
 	return c
+}
+
+// NewCache returns a cache of all that a controller reads.
+func NewCache(b datastore.Backend) *datastore.Cache {
+	cache := datastore.NewCache(b)
+	cache.SelectBlocks("controller", datastore.Selector{})
+	cache.SelectNodeStates("controller", datastore.Selector{})
+	cache.SelectServiceAddresses()
+	return cache
 }
 
 // Ready returns nil if this process leads and has read the datastore, or has found that another one leads.
@@ -145,7 +162,7 @@ func (c *Controller) Run(ctx context.Context, holder string, interval func() tim
 // minPause and maxPause bound the time between two syncs, in which changes are collected: blocks change with each container.
 const minPause, maxPause = 100 * time.Millisecond, time.Second
 
-// lead syncs until ctx ends. Only the leader has a cache with all blocks and the states of all nodes.
+// lead syncs until ctx ends.
 func (c *Controller) lead(ctx context.Context) {
 	c.conf.Log.Info("leading the cluster")
 	c.leads.Set(1)
@@ -153,12 +170,12 @@ func (c *Controller) lead(ctx context.Context) {
 	var running sync.WaitGroup
 	defer running.Wait()
 
-	t := &term{Controller: c, cache: datastore.NewCache(c.conf.Backend)}
-	changed, kubernetesChanged := t.cache.SubscribeAll(), make(chan struct{}, 1)
-	t.cache.SelectBlocks("controller", datastore.Selector{})
-	t.cache.SelectNodeStates("controller", datastore.Selector{})
-	t.cache.SelectServiceAddresses()
-	running.Go(func() { _ = t.cache.Run(ctx) })
+	t, changed, kubernetesChanged := &term{Controller: c, cache: c.conf.Cache, next: time.Now()}, c.changed, make(chan struct{}, 1)
+	if t.cache == nil {
+		t.cache = NewCache(c.conf.Backend)
+		changed = t.cache.SubscribeAll()
+		running.Go(func() { _ = t.cache.Run(ctx) })
+	}
 	if c.conf.Kubernetes != nil {
 		t.kubernetes = c.conf.Kubernetes(func() {
 			select {

@@ -101,7 +101,7 @@ func NewAPIServer(t testing.TB, c APIServerConfig) *APIServer {
 		}
 		api := "/apis/underlay-cni.github.io/v1alpha1/"
 		s.define(string(text), api+"ippools", api+"networks", api+"ipblocks", api+"bgpconfigurations", api+"nodeendpoints", api+"nodestates",
-			api+"serviceaddresssets")
+			api+"serviceaddresssets", api+"controllersets")
 	}
 	return s
 }

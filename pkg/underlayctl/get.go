@@ -20,8 +20,8 @@ import (
 	"github.com/underlay-cni/underlay/pkg/apis/admission"
 )
 
-const kindsHelp = `KIND is ippool, network, bgpconfiguration, ipblock, nodeendpoint, nodestate or
-serviceaddressset, also in the plural. KIND/NAME is the same as KIND NAME.`
+const kindsHelp = `KIND is ippool, network, bgpconfiguration, ipblock, nodeendpoint, nodestate,
+serviceaddressset or controllerset, also in the plural. KIND/NAME is the same as KIND NAME.`
 
 // resource is a kind of objects, and the names of some of them.
 type resource struct {

@@ -24,8 +24,10 @@ k8sServicePort: 6443
 # The lowest level that the agents and the controller log: debug, info, warn or error.
 logLevel: info
 
-# One controller leads, and the others wait. With podMonitor, each needs a node of its own.
+# All controllers serve agents, and one leads. With podMonitor, each needs a node of its own.
 controllerReplicas: 2
+# The TCP port of their nodes at which agents connect, with mutual TLS. Firewalls between nodes have to allow it.
+controllerPort: 9144
 
 # Keys of underlayd.json for all nodes, such as interfaces: {lan: {match: "eth1|enp3s0"}}.
 config: {}

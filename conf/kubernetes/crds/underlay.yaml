@@ -260,6 +260,95 @@ metadata:
     argocd.argoproj.io/sync-options: Prune=false
     controller-gen.kubebuilder.io/version: v0.22.0
     helm.sh/resource-policy: keep
+  name: controllersets.underlay-cni.github.io
+spec:
+  group: underlay-cni.github.io
+  names:
+    categories:
+    - underlay
+    kind: ControllerSet
+    listKind: ControllerSetList
+    plural: controllersets
+    singular: controllerset
+  scope: Cluster
+  versions:
+  - additionalPrinterColumns:
+    - jsonPath: .metadata.creationTimestamp
+      name: Age
+      type: date
+    name: v1alpha1
+    schema:
+      openAPIV3Schema:
+        description: |-
+          ControllerSet says where agents find the replicas of underlay-controller, so that they need no Service and no DNS. Each
+          replica adds itself. There is one, with the name "cluster".
+        properties:
+          apiVersion:
+            description: |-
+              APIVersion defines the versioned schema of this representation of an object.
+              Servers should convert recognized schemas to the latest internal value, and
+              may reject unrecognized values.
+              More info: https://git.k8s.io/community/contributors/devel/sig-architecture/api-conventions.md#resources
+            type: string
+          kind:
+            description: |-
+              Kind is a string value representing the REST resource this object represents.
+              Servers may infer this from the endpoint the client submits requests to.
+              Cannot be updated.
+              In CamelCase.
+              More info: https://git.k8s.io/community/contributors/devel/sig-architecture/api-conventions.md#types-kinds
+            type: string
+          metadata:
+            type: object
+          spec:
+            description: ControllerSetSpec has the replicas.
+            properties:
+              controllers:
+                description: Controllers that serve agents. One that was killed stays
+                  until the next one starts.
+                items:
+                  description: Controller is a replica of underlay-controller.
+                  properties:
+                    addresses:
+                      description: Addresses at which it listens, each with its TCP
+                        port, such as 192.0.2.1:9144.
+                      items:
+                        type: string
+                      type: array
+                      x-kubernetes-list-type: atomic
+                    hostname:
+                      description: Hostname is only displayed.
+                      type: string
+                    publicKey:
+                      description: PublicKey is the Ed25519 key, in base64, by which
+                        agents recognize it. It has a new one at each start.
+                      maxLength: 44
+                      type: string
+                  required:
+                  - addresses
+                  - hostname
+                  - publicKey
+                  type: object
+                type: array
+                x-kubernetes-list-type: atomic
+            type: object
+        required:
+        - spec
+        type: object
+        x-kubernetes-validations:
+        - message: metadata.name must be cluster
+          rule: self.metadata.name == 'cluster'
+    served: true
+    storage: true
+    subresources: {}
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  annotations:
+    argocd.argoproj.io/sync-options: Prune=false
+    controller-gen.kubebuilder.io/version: v0.22.0
+    helm.sh/resource-policy: keep
   name: ipblocks.underlay-cni.github.io
 spec:
   group: underlay-cni.github.io
@@ -2223,6 +2312,11 @@ spec:
                 maxItems: 16
                 type: array
                 x-kubernetes-list-type: atomic
+              publicKey:
+                description: PublicKey is the Ed25519 key, in base64, by which controllers
+                  recognize the agent. It has a new one at each start.
+                maxLength: 44
+                type: string
             type: object
         required:
         - spec

@@ -25,6 +25,8 @@ const (
 type Task struct {
 	Client   datastore.Client
 	Hostname string
+	// PublicKey is that of the connection to controllers; "" on plain hosts.
+	PublicKey string
 }
 
 // Schedule implements state.Task. The changes of a second become one write.
@@ -41,7 +43,7 @@ func (t Task) Sync(ctx context.Context, now *state.Snapshot) (state.Status, erro
 	}
 	own := now.Cluster.OwnState[0]
 	want := statusOf(now, own.Status)
-	want.Hostname = t.Hostname
+	want.Hostname, want.PublicKey = t.Hostname, t.PublicKey
 	if equality.Semantic.DeepEqual(want, own.Status) {
 		return state.Status{}, nil
 	}

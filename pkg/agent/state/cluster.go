@@ -30,6 +30,8 @@ type Cluster struct {
 	BGPConfigurations []datastore.BGPConfiguration
 	// ServiceAddresses is the last ServiceAddressSet that was read, also if it was deleted since; nil until there is one.
 	ServiceAddresses *datastore.ServiceAddressSet
+	// Controllers are those of the ControllerSet, which only Kubernetes has.
+	Controllers []datastore.Controller
 	// OwnBlocks are the records of the blocks that this node holds; nil until they have been listed.
 	OwnBlocks []datastore.Block
 	// OwnState has the state of this node, if the datastore has one; nil until it has been read.
@@ -61,6 +63,9 @@ func (s *Store) followCluster(ctx context.Context) {
 	r.cache.SelectNodeStates("own", datastore.Selector{Name: string(s.conf.Node)})
 	r.cache.SelectBGPConfigurations()
 	r.cache.SelectServiceAddresses()
+	if s.conf.Kubernetes {
+		r.cache.SelectControllers()
+	}
 	var running sync.WaitGroup
 	defer running.Wait()
 	running.Go(func() { _ = r.cache.Run(ctx) })
@@ -95,7 +100,7 @@ func (r *clusterReader) read() Cluster {
 	changed := update(&c.CacheStatus, status, clusterParts) | replace(&c.OwnBlocks, own, OwnBlocks) |
 		replace(&c.Pools, r.cache.Pools(), Pools) | replace(&c.Networks, r.cache.Networks(), Networks) |
 		replace(&c.Nodes, r.cache.Nodes(), Nodes) | replace(&c.OwnState, state, OwnState) |
-		replace(&c.BGPConfigurations, r.cache.BGPConfigurations(), BGPConfigurations)
+		replace(&c.BGPConfigurations, r.cache.BGPConfigurations(), BGPConfigurations) | replace(&c.Controllers, r.cache.Controllers(), Controllers)
 	if set := r.cache.ServiceAddresses(); set != nil && set != c.ServiceAddresses {
 		c.ServiceAddresses, changed = set, changed|ServiceAddresses
 	}

@@ -73,6 +73,7 @@ const (
 	Nodes             // Cluster.Nodes
 	BGPConfigurations // Cluster.BGPConfigurations
 	ServiceAddresses  // Cluster.ServiceAddresses
+	Controllers       // Cluster.Controllers
 	OwnBlocks         // Cluster.OwnBlocks
 	OwnState          // Cluster.OwnState
 	SegmentBlocks     // Cluster.SegmentBlocks
@@ -103,7 +104,7 @@ const (
 
 	ledgerParts  = Attachments | LedgerBlocks | NetworkStates | Pods | Drained
 	hostParts    = Interfaces | HostEnds
-	clusterParts = Pools | Networks | Nodes | BGPConfigurations | ServiceAddresses | OwnBlocks | OwnState | SegmentBlocks | Routed | Sources
+	clusterParts = Pools | Networks | Nodes | BGPConfigurations | ServiceAddresses | Controllers | OwnBlocks | OwnState | SegmentBlocks | Routed | Sources
 )
 
 // Has reports whether p has any of some parts.

@@ -103,6 +103,11 @@ type NodeStateStatus struct {
 	// +optional
 	Hostname string `json:"hostname,omitempty"`
 
+	// PublicKey is the Ed25519 key, in base64, by which controllers recognize the agent. It has a new one at each start.
+	// +kubebuilder:validation:MaxLength=44
+	// +optional
+	PublicKey string `json:"publicKey,omitempty"`
+
 	// ProblemCount is the number of things on the node that an administrator has to correct.
 	// +optional
 	ProblemCount int32 `json:"problemCount"`

@@ -21,6 +21,7 @@ func AddToScheme(s *runtime.Scheme) error {
 		&NodeEndpoint{}, &NodeEndpointList{},
 		&NodeState{}, &NodeStateList{},
 		&BGPConfiguration{}, &BGPConfigurationList{},
+		&ControllerSet{}, &ControllerSetList{},
 		&ServiceAddressSet{}, &ServiceAddressSetList{},
 	)
 	metav1.AddToGroupVersion(s, GroupVersion)

@@ -1,11 +1,12 @@
 // Command underlay-controller does what is to be done once in a Kubernetes cluster, so that the agents of the nodes need no
-// rights for it: see package controller. Of several such processes, one leads.
+// rights for it: see package controller. Of several such processes, one leads. All serve agents: see package stream.
 //
 // Its pods are on the network of their nodes, where another pod may have a port. So probes use a unix socket, and metrics are
 // served only on request.
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -23,6 +24,7 @@ import (
 	"golang.org/x/sync/errgroup"
 	"k8s.io/klog/v2"
 
+	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/ipam/datastore/kubernetes"
 	"github.com/underlay-cni/underlay/pkg/controller"
 	"github.com/underlay-cni/underlay/pkg/controller/kube"
@@ -45,6 +47,8 @@ type options struct {
 	kubernetes.Config
 	level                      slog.Level
 	probeSocket, metricsListen string
+	addresses                  []string
+	port                       uint16
 }
 
 func rootCommand() *cobra.Command {
@@ -63,6 +67,8 @@ func rootCommand() *cobra.Command {
 	root.Flags().StringVar(&o.Kubeconfig, "kubeconfig", "", "`file` with the address and the credentials; the default is the service account of the pod")
 	root.Flags().StringVar(&o.Namespace, "namespace", "underlay", "`namespace` of the Leases, which the agents use, too")
 	root.Flags().TextVar(&o.level, "log-level", slog.LevelInfo, "lowest `level` that is logged: debug, info, warn or error")
+	root.Flags().StringSliceVar(&o.addresses, "address", nil, "IP `addresses` at which agents connect; the default is the one towards the API server")
+	root.Flags().Uint16Var(&o.port, "port", 9144, "TCP `port` at which agents connect; 0 is any that is free")
 	root.Flags().StringVar(&o.metricsListen, "metrics-listen", "", "`address` at which /metrics is served by HTTP, such as :9143")
 	root.PersistentFlags().StringVar(&o.probeSocket, "probe-socket", "", "`path` of a unix socket at which /healthz and /readyz are served")
 	root.AddCommand(&cobra.Command{
@@ -100,12 +106,20 @@ func run(ctx context.Context, o options, log *slog.Logger) (err error) {
 	defer func() { err = errors.Join(err, backend.Close()) }()
 	metrics := prometheus.NewRegistry()
 	metrics.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
-	c := controller.New(controller.Config{Backend: backend, Log: log, Registry: metrics, Kubernetes: kube.New(client, log)})
+	cache := controller.NewCache(backend)
+	cache.SelectControllers()
+	server := newAgents(cache, log)
+	metrics.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "underlay_controller_agents", Help: "Agents that are connected to this controller."},
+		func() float64 { return float64(server.Agents()) }))
+	c := controller.New(controller.Config{Backend: backend, Cache: cache, Log: log, Registry: metrics, Kubernetes: kube.New(client, log)})
 
 	group, ctx := errgroup.WithContext(ctx)
+	group.Go(func() error { _ = cache.Run(ctx); return nil })
+	group.Go(func() error { return server.run(ctx, datastore.Client{Backend: backend}, o, hostname, conf.Host) })
 	if o.probeSocket != "" {
 		_ = os.Remove(o.probeSocket) // that of the last container; if it stays, serve fails
-		group.Go(func() error { return serve(ctx, "--probe-socket", "unix", o.probeSocket, probes(c.Ready)) })
+		ready := func() error { return cmp.Or(c.Ready(), server.ready()) }
+		group.Go(func() error { return serve(ctx, "--probe-socket", "unix", o.probeSocket, probes(ready)) })
 	}
 	if o.metricsListen != "" {
 		group.Go(func() error {

@@ -49,7 +49,7 @@ func TestProbes(t *testing.T) {
 	}
 	ctx, stop := context.WithCancel(t.Context())
 	ended := make(chan error, 1)
-	go func() { ended <- execute(ctx, "--kubeconfig", kubeconfig, socket) }()
+	go func() { ended <- execute(ctx, "--kubeconfig", kubeconfig, "--port=0", socket) }()
 	wait("healthz", "<nil>")
 	wait("readyz", "the datastore is unavailable")
 	up.Store(true)
@@ -60,7 +60,7 @@ func TestProbes(t *testing.T) {
 	}
 	wait("healthz", "--probe-socket: ")
 
-	if err := execute(t.Context(), "--kubeconfig", kubeconfig, "--metrics-listen", api.Listener.Addr().String()); !strings.Contains(fmt.Sprint(err), "--metrics-listen: ") {
+	if err := execute(t.Context(), "--kubeconfig", kubeconfig, "--port=0", "--metrics-listen", api.Listener.Addr().String()); !strings.Contains(fmt.Sprint(err), "--metrics-listen: ") {
 		t.Errorf("with a port that is in use: %v", err)
 	}
 }

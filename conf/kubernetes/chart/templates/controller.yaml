@@ -4,7 +4,7 @@ metadata:
   name: underlay-controller
   namespace: {{ .Release.Namespace }}
 spec:
-  # One leads. Another one takes over within 20 seconds.
+  # All serve agents, and one leads. Another one takes over within 20 seconds.
   replicas: {{ .Values.controllerReplicas }}
   # A new pod may need the node of an old one: the others have a replica already.
   strategy:
@@ -47,14 +47,18 @@ spec:
             - --namespace={{ .Release.Namespace }}
             - --log-level={{ .Values.logLevel }}
             - --probe-socket=/run/underlay/probes.sock
+            - --address=$(ADDRESSES)
+            - --port={{ .Values.controllerPort }}
           {{- if .Values.podMonitor }}
             - --metrics-listen=:9143
           ports: [{name: metrics, containerPort: 9143}]
           {{- end }}
-          {{- with include "underlay.apiServer" . }}
-          env: {{- trim . | nindent 12 }}
-          {{- end }}
-          # The probes take no port of the node, so that a cluster with one node runs all replicas.
+          env:
+            - {name: ADDRESSES, valueFrom: {fieldRef: {fieldPath: status.podIPs}}}
+            {{- with include "underlay.apiServer" . }}
+            {{- trim . | nindent 12 }}
+            {{- end }}
+          # The probes take no port of the node, and replicas share the one for agents. So a cluster with one node runs all.
           livenessProbe:
             exec: {command: [/underlay-controller, probe, healthz, --probe-socket=/run/underlay/probes.sock]}
             periodSeconds: 30

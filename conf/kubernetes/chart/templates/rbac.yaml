@@ -13,7 +13,7 @@ metadata:
   name: underlayd
 rules:
   - apiGroups: [underlay-cni.github.io]
-    resources: [ippools, networks, bgpconfigurations, serviceaddresssets]
+    resources: [ippools, networks, bgpconfigurations, serviceaddresssets, controllersets]
     verbs: [get, list, watch]
   - apiGroups: [underlay-cni.github.io]
     resources: [ipblocks]
@@ -161,7 +161,7 @@ rules:
   - apiGroups: [""]
     resources: [namespaces]
     verbs: [list, watch]
-  # It publishes the addresses of all Services for the agents.
+  # It publishes the addresses of all Services for the agents, and its own.
   - apiGroups: [""]
     resources: [services]
     verbs: [list, watch]
@@ -169,7 +169,7 @@ rules:
     resources: [servicecidrs]
     verbs: [list, watch]
   - apiGroups: [underlay-cni.github.io]
-    resources: [serviceaddresssets]
+    resources: [serviceaddresssets, controllersets]
     verbs: [get, list, watch, create, update]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -191,7 +191,7 @@ metadata:
     rbac.authorization.k8s.io/aggregate-to-admin: "true"
 rules:
   - apiGroups: [underlay-cni.github.io]
-    resources: [ippools, networks, ipblocks, nodeendpoints, nodestates, bgpconfigurations, serviceaddresssets]
+    resources: [ippools, networks, ipblocks, nodeendpoints, nodestates, bgpconfigurations, serviceaddresssets, controllersets]
     verbs: [get, list, watch]
   - apiGroups: [k8s.cni.cncf.io]
     resources: [network-attachment-definitions, multi-networkpolicies]
