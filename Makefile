@@ -409,11 +409,21 @@ kubernetes: hyperkube
 	image server registry.test/server:1 /server
 	image nginx docker.io/library/nginx:1.29 /server # stands for it in the commands of the README
 
+TEST_SCALE := go test -count=1 -timeout 60m -v ./e2e/scale/kubernetes -programs $(KUBERNETES) -bin $(abspath $(BIN))
+
 .PHONY: test-kubernetes
 test-kubernetes: PACKAGES := ca-certificates procps busybox-static bird2 containerd runc etcd-server iproute2 iputils-ping iptables nftables
-test-kubernetes: root packages kubernetes ## tests in a Kubernetes cluster (RUN=TestName)
+test-kubernetes: root packages kubernetes build ## tests in a Kubernetes cluster, and a small size of test-scale (RUN=TestName)
 	@$(call section,tests in Kubernetes)
 	go test -count=1 -timeout 60m ./e2e/kubernetes -programs $(KUBERNETES) -test.run '$(RUN)'
+	$(TEST_SCALE) -test.run '$(RUN)'
+
+.PHONY: test-scale
+test-scale: PACKAGES := ca-certificates iproute2 nftables
+test-scale: root packages hyperkube build ## what agents and controllers cost with 5,000 nodes and 150,000 pods (RUN='pool|spares', ARGS="-pods 30000")
+	@$(call section,a large Kubernetes cluster)
+	$(TEST_SCALE) -test.run 'TestScale/$(if $(RUN),^($(RUN))$$)' \
+		-nodes 5000 -pods 150000 -pool-bits 16 -small-segment 3000 -large-segment 50000 -pause 60s -cpu-ratios $(ARGS)
 
 # The suites, images and results of test-upstream.
 UPSTREAM := $(abspath $(BIN))/upstream

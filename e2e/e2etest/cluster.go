@@ -3,14 +3,10 @@ package e2etest
 import (
 	"fmt"
 	"net/netip"
-	"os"
-	"path/filepath"
 	"strings"
-	"syscall"
 	"testing"
 
 	"github.com/underlay-cni/underlay/e2e/lab"
-	"github.com/underlay-cni/underlay/pkg/agent/api"
 )
 
 // Cluster is a number of hosts on one switch, each with an agent. The agent of the first
@@ -29,34 +25,13 @@ func NewCluster(t *testing.T, hosts int, prepare ...func(*Node)) *Cluster {
 	for i := range hosts {
 		n := i + 1
 		addr := netip.MustParseAddr(fmt.Sprintf("192.0.2.%d", n))
-		h, err := l.AddHost(t.Context(), fmt.Sprint("h", n), netip.PrefixFrom(addr, 24), netip.MustParsePrefix(fmt.Sprintf("2001:db8::%d/64", n)))
-		if err != nil {
-			t.Fatal(err)
-		}
-		MakeLedger(t, h)
-		dir := t.TempDir()
-		m := &Node{Host: h, T: t, Lab: l, ConfFile: filepath.Join(dir, "underlayd.json"), API: api.NewClient(h.RunDir)}
-		if m.Log, err = os.Create(filepath.Join(dir, "log")); err != nil {
-			t.Fatal(err)
-		}
+		m := NewNode(t, l, fmt.Sprint("h", n), netip.PrefixFrom(addr, 24), netip.MustParsePrefix(fmt.Sprintf("2001:db8::%d/64", n)))
 		store := Keys{"etcd": Keys{"endpoints": []string{"http://192.0.2.1:2379"}}}
 		if i == 0 {
 			store = Keys{"embedded": Keys{"dataDir": m.EtcdDir(), "listen": "192.0.2.1:2379"}}
 		}
-		if err := os.WriteFile(m.ConfFile, []byte("{}"), 0o600); err != nil {
-			t.Fatal(err)
-		}
-		m.Configure(Keys{"node": h.Name, "datastore": store, "interfaces": Keys{"lan": Keys{"name": lab.Parent}}})
+		m.Configure(Keys{"datastore": store, "interfaces": Keys{"lan": Keys{"name": lab.Parent}}})
 		c.Nodes = append(c.Nodes, m)
-		t.Cleanup(func() {
-			m.StopAgent(syscall.SIGKILL)
-			m.API.Close()
-			if t.Failed() {
-				b, _ := os.ReadFile(m.Log.Name())
-				t.Logf("agent of %s:\n%s", m.Name, LastLines(b, 30))
-			}
-			m.Log.Close()
-		})
 	}
 	for _, m := range c.Nodes {
 		for _, f := range prepare {

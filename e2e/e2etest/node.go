@@ -8,6 +8,7 @@ import (
 	"maps"
 	"net"
 	"net/http"
+	"net/netip"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -38,6 +39,34 @@ type Node struct {
 	Mu  sync.Mutex
 	Cmd *exec.Cmd // nil while the agent is stopped
 	Log *os.File
+}
+
+// NewNode adds a host with an empty ledger to a lab. Its agent has no datastore and does not run yet; it ends with the test.
+func NewNode(t *testing.T, l *lab.Lab, name string, addrs ...netip.Prefix) *Node {
+	t.Helper()
+	h, err := l.AddHost(t.Context(), name, addrs...)
+	if err != nil {
+		t.Fatal(err)
+	}
+	MakeLedger(t, h)
+	dir := t.TempDir()
+	m := &Node{Host: h, T: t, Lab: l, ConfFile: filepath.Join(dir, "underlayd.json"), API: api.NewClient(h.RunDir)}
+	if m.Log, err = os.Create(filepath.Join(dir, "log")); err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() {
+		m.StopAgent(syscall.SIGKILL)
+		m.API.Close()
+		if t.Failed() {
+			b, _ := os.ReadFile(m.Log.Name())
+			t.Logf("agent of %s:\n%s", m.Name, LastLines(b, 30))
+		}
+		m.Log.Close()
+	})
+	if err := os.WriteFile(m.ConfFile, fmt.Appendf(nil, `{"node": %q}`, name), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	return m
 }
 
 // Configure sets keys of the agent's configuration; a nil value deletes the key.

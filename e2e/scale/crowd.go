@@ -3,7 +3,7 @@
 // with its own ledger and connection, and no plugins or containers.
 //
 // All agents share one process on one machine, which does the work of a thousand
-// machines.
+// machines. The folder kubernetes measures whole agents and controllers in a large cluster of Kubernetes.
 package scale
 
 import (
