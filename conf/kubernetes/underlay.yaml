@@ -73,10 +73,13 @@ rules:
   - apiGroups: [policy.networking.k8s.io]
     resources: [clusternetworkpolicies]
     verbs: [get, list, watch]
-  # Their CRD may be installed at any time.
+  # These CRDs may be installed at any time.
   - apiGroups: [apiextensions.k8s.io]
     resources: [customresourcedefinitions]
-    resourceNames: [clusternetworkpolicies.policy.networking.k8s.io]
+    resourceNames:
+      - clusternetworkpolicies.policy.networking.k8s.io
+      - multi-networkpolicies.k8s.cni.cncf.io
+      - network-attachment-definitions.k8s.cni.cncf.io
     verbs: [list, watch]
   # `underlayctl trace` follows Services. Agents watch them only on Linux before 6.4, where policies do not see their translation.
   - apiGroups: [""]
@@ -176,7 +179,7 @@ subjects:
   - {kind: ServiceAccount, name: underlay-controller, namespace: underlay}
 ---
 # Source: underlay/templates/rbac.yaml
-# Each agent renews a Lease.
+# Each agent holds a Lease, and watches it for challenges.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -193,7 +196,8 @@ rules:
     verbs: [get]
 ---
 # Source: underlay/templates/rbac.yaml
-# The controller that leads renews a Lease. It reads those of removed nodes, and deletes them when they have expired.
+# The controller that leads renews a Lease. Controllers challenge those of nodes that were removed or are out of service, and delete
+# them if no agent answers.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -202,11 +206,19 @@ metadata:
 rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
-    verbs: [list, create, delete]
+    verbs: [get, create, update, delete]
+---
+# Source: underlay/templates/rbac.yaml
+# A node that is out of service is off only if its kubelet has stopped renewing its Lease.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: underlay-controller-kubelets
+  namespace: kube-node-lease
+rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
-    resourceNames: [leader]
-    verbs: [get, update]
+    verbs: [get]
 ---
 # Source: underlay/templates/rbac.yaml
 apiVersion: rbac.authorization.k8s.io/v1
@@ -218,6 +230,16 @@ metadata:
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: underlayd}
 subjects:
   - {kind: ServiceAccount, name: underlayd, namespace: underlay}
+---
+# Source: underlay/templates/rbac.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: underlay-controller-kubelets
+  namespace: kube-node-lease
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: underlay-controller-kubelets}
+subjects:
+  - {kind: ServiceAccount, name: underlay-controller, namespace: underlay}
 ---
 # Source: underlay/templates/rbac.yaml
 apiVersion: rbac.authorization.k8s.io/v1

@@ -398,8 +398,10 @@ func TestKubernetesRights(t *testing.T) {
 			"[underlay-cni.github.io] [serviceaddresssets controllersets] [get list watch create update]",
 		},
 		"Role underlay-controller": {
-			"[coordination.k8s.io] [leases] [list create delete]",
-			"[coordination.k8s.io] [leases] [get update]",
+			"[coordination.k8s.io] [leases] [get create update delete]",
+		},
+		"Role underlay-controller-kubelets": {
+			"[coordination.k8s.io] [leases] [get]",
 		},
 		"ClusterRole underlay-view": {
 			"[underlay-cni.github.io] [ippools networks ipblocks nodeendpoints nodestates bgpconfigurations serviceaddresssets controllersets] [get list watch]",

@@ -1,6 +1,7 @@
 package datastore
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -18,15 +19,15 @@ import (
 // firstDelay and maxDelay limit the exponential backoff.
 const firstDelay, maxDelay = time.Second, 30 * time.Second
 
-// Cache keeps copies of all pools, networks and nodes, and of selected blocks, states of nodes, BGP configurations,
+// Cache keeps copies of all pools and networks, and of selected nodes, blocks, states of nodes, BGP configurations,
 // addresses of Services and controllers, updated by watches. The copies may be out of date. Callers must not modify them.
 type Cache struct {
 	backend  Backend
 	pools    *collection[Pool]
 	networks *collection[Network]
-	nodes    *collection[Node]
 
 	mu          sync.Mutex
+	nodes       selection[Node]
 	blocks      selection[Block]
 	nodeStates  selection[NodeState]
 	bgp         selection[BGPConfiguration]
@@ -45,9 +46,10 @@ type subscriber struct {
 // NewCache returns a cache that is empty until Run is called.
 func NewCache(b Backend) *Cache {
 	c := &Cache{backend: b}
-	c.pools, c.networks, c.nodes = newCollection(c, pools, Selector{}), newCollection(c, networks, Selector{}), newCollection(c, nodes, Selector{})
+	c.pools, c.networks, c.nodes = newCollection(c, pools, Selector{}), newCollection(c, networks, Selector{}), newSelection(c, nodes)
 	c.blocks, c.nodeStates, c.bgp = newSelection(c, blocks), newSelection(c, nodeStates), newSelection(c, bgpConfigurations)
 	c.services, c.controllers = newSelection(c, serviceAddressSets), newSelection(c, controllerSets)
+	c.SelectNodes(Selector{})
 	return c
 }
 
@@ -57,7 +59,7 @@ func (c *Cache) Run(ctx context.Context) error {
 	c.ctx = ctx
 	c.running.Go(func() { c.pools.listAndWatch(ctx) })
 	c.running.Go(func() { c.networks.listAndWatch(ctx) })
-	c.running.Go(func() { c.nodes.listAndWatch(ctx) })
+	c.nodes.startLocked()
 	c.blocks.startLocked()
 	c.nodeStates.startLocked()
 	c.bgp.startLocked()
@@ -78,8 +80,17 @@ func (c *Cache) Pools() []Pool { return c.pools.all() }
 // Networks returns all networks, sorted by name.
 func (c *Cache) Networks() []Network { return c.networks.all() }
 
-// Nodes returns all nodes, sorted by name.
-func (c *Cache) Nodes() []Node { return c.nodes.all() }
+// SelectNodes sets the nodes that the cache keeps. The default is all.
+func (c *Cache) SelectNodes(s Selector) { c.nodes.set("", []Selector{s}) }
+
+// Nodes returns the selected nodes, sorted by name; nil until they have been listed.
+func (c *Cache) Nodes() []Node {
+	c.mu.Lock()
+	s := c.nodes.byUser[""][0]
+	c.mu.Unlock()
+	all, _ := c.nodes.get(s)
+	return all
+}
 
 // SelectBlocks sets the selectors of the blocks that the cache keeps for a user, such as a task.
 func (c *Cache) SelectBlocks(user string, selectors ...Selector) { c.blocks.set(user, selectors) }
@@ -234,8 +245,8 @@ type CacheStatus struct {
 // Status returns the status of the cache.
 func (c *Cache) Status() CacheStatus {
 	c.mu.Lock()
-	states := slices.Concat([]state{c.pools.state(), c.networks.state(), c.nodes.state()}, c.blocks.statesLocked(), c.nodeStates.statesLocked(),
-		c.bgp.statesLocked(), c.services.statesLocked(), c.controllers.statesLocked())
+	states := slices.Concat([]state{c.pools.state(), c.networks.state()}, c.nodes.statesLocked(), c.blocks.statesLocked(),
+		c.nodeStates.statesLocked(), c.bgp.statesLocked(), c.services.statesLocked(), c.controllers.statesLocked())
 	c.mu.Unlock()
 	out := CacheStatus{Synced: true}
 	for _, s := range states {
@@ -291,7 +302,7 @@ type collection[T interface{ meta() Meta }] struct {
 	stale   map[string]bool // the names whose objects have changed since sorted was made
 	invalid map[string]*InvalidObject
 	listed  bool
-	err     error // of the last list
+	err     error // of the last list, or attempt to resume
 	// followers get each change.
 	followers []func(old, updated T)
 }
@@ -355,21 +366,39 @@ func (c *collection[T]) all() []T {
 	return slices.Clip(c.sorted)
 }
 
-// listAndWatch lists the objects and watches them, until ctx ends.
+// listAndWatch lists the objects and watches them, until ctx ends. A watch that was only interrupted resumes.
 func (c *collection[T]) listAndWatch(ctx context.Context) {
+	var revision int64
+	var resume bool
 	for delay := firstDelay; ; delay = min(2*delay, maxDelay) {
 		began := time.Now()
-		l, err := c.cache.backend.List(ctx, c.kind, c.selector)
+		var err error
+		if resume {
+			resume, err = c.canResume(ctx, revision)
+		}
+		var l List
+		if !resume {
+			l, err = c.cache.backend.List(ctx, c.kind, c.selector)
+			revision = l.Revision
+		}
 		if ctx.Err() != nil {
 			return
 		}
-		c.replace(l, err)
-		c.cache.notify(true)
+		if resume {
+			c.setErr(err)
+		} else {
+			c.replace(l, err)
+			c.cache.notify(true)
+		}
 		if err == nil {
-			c.watch(ctx, l.Revision)
+			err = c.watch(ctx, &revision)
+			resume = errors.Is(err, ErrInterrupted)
 		}
 		if time.Since(began) > maxDelay {
 			delay = firstDelay
+		}
+		if !c.state().listed { // a node that boots waits for it
+			delay = min(delay, SessionTTL)
 		}
 		// A random delay, so that the agents do not reconnect at the same time.
 		if !sleep(ctx, rand.N(delay)) {
@@ -378,14 +407,41 @@ func (c *collection[T]) listAndWatch(ctx context.Context) {
 	}
 }
 
-// watch applies changes until the objects must be listed again.
-func (c *collection[T]) watch(ctx context.Context, revision int64) {
-	_ = c.cache.backend.Watch(ctx, c.kind, c.selector, revision, func(events []Event, _ int64) error {
-		if len(events) > 0 {
+// canResume reports whether a watch can go on from a revision. It cannot if the datastore was restored from a backup: the
+// revision of the datastore is lower then, or the object that changed last is not as it was. With an error, it is true.
+func (c *collection[T]) canResume(ctx context.Context, revision int64) (bool, error) {
+	var newest Meta
+	c.mu.Lock()
+	for _, o := range c.objects {
+		if m := o.meta(); m.Revision > newest.Revision {
+			newest = m
+		}
+	}
+	c.mu.Unlock()
+	// A list of one name is cheap, and has the revision also if there is no such object.
+	l, err := c.cache.backend.List(ctx, c.kind, Selector{Name: cmp.Or(newest.Name, "none")})
+	return err != nil || l.Revision >= revision && (newest.Name == "" || len(l.Objects) == 1 && l.Objects[0].Meta == newest), err
+}
+
+// watch applies the changes after a revision, which it advances, until the watch fails.
+func (c *collection[T]) watch(ctx context.Context, revision *int64) error {
+	return c.cache.backend.Watch(ctx, c.kind, c.selector, *revision, func(events []Event, upTo int64) error {
+		if *revision = upTo; len(events) > 0 {
 			c.cache.notify(c.apply(events))
 		}
 		return nil
 	})
+}
+
+// setErr stores why a watch cannot resume yet; nil if it can.
+func (c *collection[T]) setErr(err error) {
+	c.mu.Lock()
+	before := c.err
+	c.err = err
+	c.mu.Unlock()
+	if before != nil || err != nil {
+		c.cache.notify(true)
+	}
 }
 
 // sleep returns false if ctx ends before.

@@ -211,6 +211,61 @@ func TestCacheDisconnected(t *testing.T) {
 	})
 }
 
+// TestCacheResumes: after a pause of the datastore, the cache reads only what has changed. After a restore meanwhile it reads all,
+// also if the revision has caught up.
+func TestCacheResumes(t *testing.T) {
+	t.Parallel()
+	for _, tt := range []struct {
+		name    string
+		restore bool
+		// bump of the restore, and claims before the cache is back.
+		bump   int64
+		claims int
+	}{{"pause", false, 0, 2}, {"restore", true, 0, 0}, {"restore with a bump", true, 1000, 0}, {"restore that has caught up", true, 0, 5}} {
+		t.Run(tt.name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				b := datastoretest.NewFake()
+				client := datastore.Client{Backend: b}
+				claim(t, client, 1, "a")
+				backup := b.Snapshot()
+				c := run(t, b)
+				c.SelectBlocks("test", datastore.Selector{})
+				synctest.Wait()
+				claim(t, client, 2, "a")
+				synctest.Wait()
+				b.SetInterrupted(true)
+				time.Sleep(time.Minute)
+				if s := c.Status(); s.Err == nil || !s.Synced {
+					t.Errorf("in the pause: %+v", s)
+				}
+				var listed atomic.Bool
+				b.SetFaults(func(r datastoretest.Request) datastoretest.Fault {
+					if r.Method == "List" && r.Selector.Name == "" {
+						listed.Store(true)
+					}
+					return datastoretest.None
+				})
+				if tt.restore {
+					b.Restore(backup, tt.bump)
+				}
+				b.SetInterrupted(false)
+				for i := range tt.claims {
+					claim(t, client, 10+i, "b")
+				}
+				time.Sleep(2 * time.Minute)
+				if listed.Load() != tt.restore || c.Status().Err != nil {
+					t.Errorf("listed again: %t, %+v", listed.Load(), c.Status())
+				}
+				got, _ := c.Blocks(datastore.Selector{})
+				want, err := client.Blocks(t.Context(), datastore.Selector{})
+				if diff := cmp.Diff(want, got, cmpNetip); diff != "" || err != nil {
+					t.Errorf("%v (-want +got)\n%s", err, diff)
+				}
+			})
+		})
+	}
+}
+
 // TestCacheFaults: a minute after any faults, the cache matches the datastore again.
 func TestCacheFaults(t *testing.T) {
 	t.Parallel()

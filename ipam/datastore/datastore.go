@@ -36,6 +36,9 @@ var (
 	ErrCompacted = errors.New("the revision has been compacted")
 	// ErrUnavailable is returned while the datastore cannot be reached. The request has no effect.
 	ErrUnavailable = errors.New("the datastore is unavailable")
+	// ErrInterrupted is returned by Watch if only the connection has failed: watch again from the last revision. It
+	// matches ErrUnavailable. The client of etcd does that by itself.
+	ErrInterrupted = fmt.Errorf("%w", ErrUnavailable)
 	// ErrForbidden is returned if this client may not make a change.
 	ErrForbidden = errors.New("not permitted")
 	// ErrSessionExists is returned by OpenSession while another process holds the session.
@@ -120,23 +123,39 @@ type Backend interface {
 	// connection breaks. It returns the cause. revision is the value for after in the next Watch; f is also called
 	// without events, to report a new revision.
 	Watch(ctx context.Context, kind Kind, s Selector, after int64, f func(events []Event, revision int64) error) error
-	// OpenSession acquires a lock that one process of the cluster can hold, such as "node/<id>" or "leader". The lock
-	// is released when the session is closed, or if it is not renewed for ttl. holder describes this process. If
+	// OpenSession acquires a lock that one process of the cluster can hold: NodeID.Session, or "leader". The lock is
+	// released when the session is closed, or if its holder does not respond for ttl. holder describes this process. If
 	// another process holds the lock, OpenSession returns ErrSessionExists, unless takeOver(its holder) is true; then
-	// the other session ends. When ctx ends, the session is no longer renewed, as if the process had died.
+	// the other session ends. It may take ttl, as Challenge does. When ctx ends, this process no longer responds, as if
+	// it had died.
 	OpenSession(ctx context.Context, name, holder string, ttl time.Duration, takeOver func(holder string) bool) (Session, error)
-	// Sessions returns the holders of all sessions whose names begin with prefix, by name.
+	// Holder returns the holder of a session; "" if there is none. That of a node may have died: see Challenge.
+	Holder(ctx context.Context, name string) (string, error)
+	// Challenge ends the session of a node unless its holder responds, which may take the ttl of the session. On
+	// Kubernetes nothing else ends the session of a dead agent. In etcd it expires, and Challenge does nothing.
+	Challenge(ctx context.Context, node NodeID) error
+	// Sessions returns the holders of the sessions whose names begin with prefix, by name. It is for display only: it reads
+	// all sessions, and on Kubernetes it has that of a dead agent for some minutes.
 	Sessions(ctx context.Context, prefix string) (map[string]string, error)
 	Close() error
 }
 
-// SessionTTL is how long an agent or a controller that was cut off keeps its sessions.
+// SessionTTL is how long an agent or a controller that was cut off keeps its sessions at least.
 const SessionTTL = 15 * time.Second
+
+// NodeSessions is the prefix of the sessions of nodes.
+const NodeSessions = "node/"
+
+// Session returns the name of the session that the agent of the node holds.
+func (n NodeID) Session() string { return NodeSessions + string(n) }
 
 // Session is a lock that this process holds.
 type Session interface {
 	// Context returns a context that ends with the session. The cause is ErrSessionLost, unless Close was called.
 	Context() context.Context
+	// Err is not nil while a session that has not ended is in doubt: the datastore cannot be reached, and another process
+	// may have the lock by now. The holder must not act meanwhile.
+	Err() error
 	// Close releases the lock.
 	Close(ctx context.Context) error
 }

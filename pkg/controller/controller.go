@@ -48,26 +48,13 @@ type Kubernetes interface {
 	Definitions(datastore.Network) (result Definitions, known bool)
 	// ServiceAddresses returns what the ServiceAddressSet has to have. known is false until all Services were read.
 	ServiceAddresses() (addresses datastore.ServiceAddresses, known bool)
-	// Presence answers from a cache, which may be out of date.
-	Presence(datastore.NodeID) Presence
+	// SeemsOff is IsOff from a cache, which may be out of date.
+	SeemsOff(datastore.NodeID) bool
 	// IsOff reports whether a node is known to be switched off, so that no container uses its addresses.
 	IsOff(context.Context, datastore.NodeID) (bool, error)
 	// Warn records an event about an object.
 	Warn(about datastore.Object, reason, message string)
 }
-
-// Presence is what Kubernetes knows of a node.
-type Presence int
-
-// The values of Presence.
-const (
-	// Reporting: the kubelet reports the state of the node, or there is no such Node.
-	Reporting Presence = iota
-	// Silent: the kubelet has stopped doing so.
-	Silent
-	// Off: the node is silent, and an administrator has declared it out of service.
-	Off
-)
 
 // Definitions says whether the NetworkAttachmentDefinitions of a network could be written.
 type Definitions struct {
@@ -171,6 +158,8 @@ func (c *Controller) lead(ctx context.Context) {
 	defer running.Wait()
 
 	t, changed, kubernetesChanged := &term{Controller: c, cache: c.conf.Cache, next: time.Now()}, c.changed, make(chan struct{}, 1)
+	t.challenges.SetLimit(MaxChallenges)
+	defer func() { _ = t.challenges.Wait() }() // they return no errors
 	if t.cache == nil {
 		t.cache = NewCache(c.conf.Backend)
 		changed = t.cache.SubscribeAll()

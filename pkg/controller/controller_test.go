@@ -174,12 +174,11 @@ func (f *fixture) node(id datastore.NodeID, hostname string) {
 
 // fakeKubernetes implements Kubernetes.
 type fakeKubernetes struct {
-	mu          sync.Mutex
-	changed     func()
-	definitions map[string]Definitions // unknown if missing
-	presence    map[datastore.NodeID]Presence
-	off         datastore.NodeID
-	events      []string
+	mu            sync.Mutex
+	changed       func()
+	definitions   map[string]Definitions // unknown if missing
+	seemsOff, off datastore.NodeID
+	events        []string
 }
 
 // set calls change, which may read and write the fields.
@@ -203,10 +202,10 @@ func (k *fakeKubernetes) Definitions(n datastore.Network) (Definitions, bool) {
 	return d, known
 }
 
-func (k *fakeKubernetes) Presence(node datastore.NodeID) Presence {
+func (k *fakeKubernetes) SeemsOff(node datastore.NodeID) bool {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	return k.presence[node]
+	return k.seemsOff == node
 }
 
 func (k *fakeKubernetes) IsOff(_ context.Context, node datastore.NodeID) (bool, error) {

@@ -20,6 +20,9 @@ const (
 	firstVNI, lastVNI = 4096, 1<<20 - 1
 	// reportDelay is how long the status of a new or changed network waits for a node on which it works.
 	reportDelay = 3 * time.Second
+	// intervalPerNode spaces the counts in the status of a network with many nodes, which all receive it: the API server
+	// then sends 100 events a second for a network, however many nodes start.
+	intervalPerNode = 10 * time.Millisecond
 	// maxNotReady is the number of nodes in NetworkStatus.NotReadyNodes, and maxNodeMessage the bytes of the message of each.
 	maxNotReady, maxNodeMessage = 20, 512
 )
@@ -172,6 +175,9 @@ func (t *term) writeNetworkStatus(ctx context.Context, n datastore.Network, s v1
 	// The reason of the first node is in the message of the condition, where somebody may be waiting for it.
 	if a, b := old.NotReadyNodes, s.NotReadyNodes; len(a) > 0 && len(b) > 0 && a[0].Name == b[0].Name && a[0].Message != b[0].Message {
 		wait = min(wait, largeInterval)
+	}
+	if wait > 0 {
+		wait = max(wait, time.Duration(s.Nodes)*intervalPerNode)
 	}
 	if s.VNI != old.VNI {
 		wait = 0

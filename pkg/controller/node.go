@@ -3,80 +3,95 @@ package controller
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/underlay-cni/underlay/ipam/datastore"
 )
 
-// sessionInterval is when the session of a node that was removed or is silent is read again, while it lasts. Its end causes no
-// event. An agent renews its session that often.
+// sessionInterval is when the session of a node that was removed or is off is read again, while it lasts. Its end causes no
+// event.
 const sessionInterval = datastore.SessionTTL / 3
 
-// removal is a node that has no endpoint, or is silent. The session of a silent node is read although it keeps its
-// blocks: on Kubernetes, a Lease is deleted when its end has been observed, which takes as long as a session lasts.
+// MaxChallenges is how many nodes a controller examines at once. Each takes a request a second, and its clients send 100.
+const MaxChallenges = 50
+
+// removal is a node that has no endpoint, or seems to be off.
 type removal struct {
-	// revisions of its blocks, and its presence, at the last sync.
+	// revisions of its blocks, and whether it seemed to be off, at the last sync.
 	revisions []int64
-	presence  Presence
+	off       bool
 	// due is when the node is checked again, if these do not change. It is zero if nothing is left to do.
 	due time.Time
 	// failure is the last error.
 	failure string
+	// challenged is set while its session is challenged. challengeFailure belongs to that goroutine.
+	challenged       atomic.Bool
+	challengeFailure string
 }
 
 // removeNodes releases the blocks of nodes that have no agent, and that are known to be off or have no endpoint.
 func (t *term) removeNodes(ctx context.Context, c *cluster) {
-	var due []datastore.NodeID
 	t.updateRemovals(c)
 	for node, r := range t.removals {
-		if !r.due.IsZero() && t.isDue(r.due) {
-			due = append(due, node)
+		if r.due.IsZero() || !t.isDue(r.due) {
+			continue
 		}
-	}
-	var sessions map[string]string
-	if len(due) == 0 || !t.try(ctx, "read sessions", "", func() (err error) {
-		sessions, err = t.conf.Backend.Sessions(ctx, "node/")
-		return err
-	}) {
-		return
-	}
-	// A node may have registered and stopped again since the sync began.
-	registered := registeredNodes(t.cache.Nodes(), t.cache.Status().Invalid)
-	for _, node := range due {
-		r := t.removals[node]
 		r.due = time.Now().Add(sessionInterval)
-		switch _, alive := sessions["node/"+string(node)]; {
-		case alive:
-		case r.presence == Silent && registered[node]:
-			r.due = time.Time{}
-		default:
-			next, err := t.removeNode(ctx, node, registered[node])
-			if t.report(ctx, "remove node", c.hostname(node), err, &r.failure); err == nil {
+		holder, err := t.conf.Backend.Holder(ctx, node.Session())
+		if err == nil && holder != "" {
+			t.challenge(ctx, node, r)
+		} else if err == nil {
+			var next time.Time
+			if next, err = t.removeNode(ctx, node); err == nil {
 				r.due = next
 			}
 		}
-		t.wakeAt(r.due)
+		if holder == "" {
+			t.report(ctx, "remove node", c.hostname(node), err, &r.failure)
+		}
+		if t.wakeAt(r.due); errors.Is(err, datastore.ErrUnavailable) {
+			t.wakeAt(time.Now().Add(firstRetry)) // for the other nodes
+			return
+		}
+	}
+}
+
+// challenge has the session of a node ended if its agent is dead. It does not wait for that.
+func (t *term) challenge(ctx context.Context, node datastore.NodeID, r *removal) {
+	if r.challenged.Swap(true) {
+		return
+	}
+	started := t.challenges.TryGo(func() error {
+		defer r.challenged.Store(false)
+		t.report(ctx, "challenge session", string(node), t.conf.Backend.Challenge(ctx, node), &r.challengeFailure)
+		return nil
+	})
+	if !started {
+		r.challenged.Store(false)
 	}
 }
 
 // removeNode releases the blocks of a node without a session, or requests that. It returns when to call it again; zero for never.
-func (t *term) removeNode(ctx context.Context, node datastore.NodeID, registered bool) (next time.Time, err error) {
+func (t *term) removeNode(ctx context.Context, node datastore.NodeID) (next time.Time, err error) {
 	var off bool
 	if t.kubernetes != nil {
 		if off, err = t.kubernetes.IsOff(ctx, node); err != nil {
 			return next, err
 		}
 	}
-	if !off && registered {
+	// A node may have registered and stopped again since the sync began.
+	if !off && registeredNodes(t.cache.Nodes(), t.cache.Status().Invalid)[node] {
 		return time.Now().Add(sessionInterval), nil // a cache is behind
 	}
 	return t.blocks.RemoveNode(ctx, node, off)
 }
 
-// updateRemovals finds the nodes that hold blocks, and have no endpoint or are silent. A node whose endpoint has just gone
-// is among them without blocks, too: on Kubernetes, the Lease of its session is deleted when that is found to have ended.
+// updateRemovals finds the nodes that hold blocks, and have no endpoint or seem to be off. A node whose endpoint has just
+// gone is among them without blocks, too: on Kubernetes, only a challenge deletes the Lease of a dead agent.
 func (t *term) updateRemovals(c *cluster) {
 	registered := registeredNodes(c.nodes, t.cache.Status().Invalid)
 	held := make(map[datastore.NodeID][]int64)
@@ -97,16 +112,13 @@ func (t *term) updateRemovals(c *cluster) {
 	}
 	removals := make(map[datastore.NodeID]*removal)
 	for node, revisions := range held {
-		presence := Reporting
-		if t.kubernetes != nil {
-			presence = t.kubernetes.Presence(node)
-		}
-		if registered[node] && presence == Reporting {
+		off := t.kubernetes != nil && t.kubernetes.SeemsOff(node)
+		if registered[node] && !off {
 			continue
 		}
 		r := cmp.Or(t.removals[node], &removal{due: time.Now()})
-		if r.presence != presence || t.registered[node] != registered[node] || !slices.Equal(r.revisions, revisions) {
-			r.revisions, r.presence, r.due = revisions, presence, time.Now()
+		if r.off != off || t.registered[node] != registered[node] || !slices.Equal(r.revisions, revisions) {
+			r.revisions, r.off, r.due = revisions, off, time.Now()
 		}
 		removals[node] = r
 	}

@@ -56,7 +56,7 @@ func TestNodeReturns(t *testing.T) {
 		session := f.session("n1")
 		f.during(time.Hour)
 		f.wantBlock(b, "requested")
-		f.fail(func(r datastoretest.Request) bool { return r.Method == "Sessions" })
+		f.fail(func(r datastoretest.Request) bool { return r.Method == "Holder" })
 		f.must(session.Close(f.Context()))
 		f.during(time.Hour)
 		f.wantBlock(b, "requested")
@@ -74,18 +74,10 @@ func TestNodeOff(t *testing.T) {
 		f.node("n1", "")
 		b := f.block(f.put(datastore.PoolKind, "lan", lan), "192.0.2.4", datastore.BlockSpec{Node: "n1", InUse: true})
 		f.start()
-		if requests := f.during(time.Minute); slices.Contains(requests, "Sessions") {
+		if requests := f.during(time.Minute); slices.Contains(requests, "Holder") {
 			f.Errorf("without a taint: %q", requests)
 		}
-		k.set(func() { k.presence = map[datastore.NodeID]Presence{"n1": Silent} })
-		if requests := f.during(time.Minute); !slices.Contains(requests, "Sessions") {
-			f.Errorf("when the node falls silent: %q", requests)
-		}
-		if requests := f.during(time.Hour); len(requests) > 0 {
-			f.Errorf("after the end of its session: %q", requests)
-		}
-		f.wantBlock(b, "held")
-		k.set(func() { k.presence["n1"] = Off })
+		k.set(func() { k.seemsOff = "n1" })
 		f.during(time.Hour)
 		f.wantBlock(b, "held")
 		session := f.session("n1")
@@ -98,7 +90,7 @@ func TestNodeOff(t *testing.T) {
 	})
 }
 
-// TestLastSession: the session of a removed node is read until it has ended, also if the node has no blocks.
+// TestLastSession: the session of a removed node is challenged until it has ended, also if the node has no blocks.
 func TestLastSession(t *testing.T) {
 	run(t, func(f *fixture) {
 		f.node("n1", "")
@@ -106,9 +98,11 @@ func TestLastSession(t *testing.T) {
 		f.start()
 		f.during(settle)
 		f.must(f.client.DeleteNode(f.Context(), "n1"))
-		f.during(settle)
+		if requests := f.during(settle); !slices.Contains(requests, "Challenge") || slices.Contains(requests, "Sessions") {
+			f.Errorf("while the session lasts: %q", requests)
+		}
 		f.must(session.Close(f.Context()))
-		if requests := f.during(settle); !slices.Contains(requests, "Sessions") {
+		if requests := f.during(settle); !slices.Contains(requests, "Holder") {
 			f.Errorf("when the session ends: %q", requests)
 		}
 		if requests := f.during(time.Hour); len(requests) > 0 {

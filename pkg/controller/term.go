@@ -5,6 +5,8 @@ import (
 	"errors"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/datastore"
 )
@@ -24,6 +26,8 @@ type term struct {
 	written  memory[time.Time] // when a status was, by UID
 	failures memory[failure]
 	removals map[datastore.NodeID]*removal
+	// challenges of the sessions of these nodes run beside the syncs.
+	challenges errgroup.Group
 	// registered are the nodes that had an endpoint at the last sync.
 	registered map[datastore.NodeID]bool
 	// servicesWritten is when the ServiceAddressSet was written last. warnedOfOmitted: an event says that it is full.

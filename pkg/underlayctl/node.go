@@ -37,7 +37,7 @@ func nodeViews(cmd *cobra.Command, c datastore.Client) ([]nodeView, []datastore.
 	if err = skipInvalid(cmd, err); err != nil {
 		return nil, nil, err
 	}
-	sessions, err := c.Backend.Sessions(ctx, "node/")
+	sessions, err := c.Backend.Sessions(ctx, datastore.NodeSessions)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -61,7 +61,7 @@ func nodeViews(cmd *cobra.Command, c datastore.Client) ([]nodeView, []datastore.
 		views[i].Blocks++
 	}
 	for i := range views {
-		_, views[i].Connected = sessions["node/"+string(views[i].Node)]
+		_, views[i].Connected = sessions[views[i].Node.Session()]
 	}
 	slices.SortFunc(views, func(a, b nodeView) int {
 		return cmp.Or(strings.Compare(a.Hostname, b.Hostname), strings.Compare(string(a.Node), string(b.Node)))
@@ -134,7 +134,14 @@ addresses to the node for up to two minutes.`,
 				if err != nil {
 					return err
 				}
-				if v.Connected {
+				if err := c.Backend.Challenge(cmd.Context(), v.Node); err != nil {
+					return err
+				}
+				holder, err := c.Backend.Holder(cmd.Context(), v.Node.Session())
+				if err != nil {
+					return err
+				}
+				if v.Connected = holder != ""; v.Connected {
 					return withHint(fmt.Errorf("the agent of node %q is running", args[0]), "stop it first, there: systemctl disable --now underlayd")
 				}
 				if err := c.DeleteNode(cmd.Context(), v.Node); err != nil {

@@ -54,6 +54,7 @@ type database struct {
 	// disconnected: clients cannot reach the database.
 	disconnected bool
 	disconnects  int // number of times that all watches were ended
+	interrupted  bool
 	// paused: watches report no changes.
 	paused bool
 	// changed is closed and replaced after each change that watches have to read.
@@ -188,6 +189,8 @@ func (b *Fake) Watch(ctx context.Context, kind datastore.Kind, s datastore.Selec
 		case err != nil:
 		case b.disconnects != disconnects:
 			err = datastore.ErrUnavailable
+		case b.interrupted:
+			err = datastore.ErrInterrupted
 		case after < b.compacted:
 			err = datastore.ErrCompacted
 		case !b.paused:
@@ -262,10 +265,38 @@ func (s *session) remove(reason error) {
 // Context implements datastore.Session.
 func (s *session) Context() context.Context { return s.ctx }
 
+// Err implements datastore.Session.
+func (s *session) Err() error {
+	s.db.mu.Lock()
+	defer s.db.mu.Unlock()
+	if s.db.interrupted {
+		return datastore.ErrUnavailable
+	}
+	return nil
+}
+
 // Close implements datastore.Session.
 func (s *session) Close(context.Context) error {
 	s.remove(context.Canceled)
 	return nil
+}
+
+// Holder implements datastore.Backend.
+func (b *Fake) Holder(ctx context.Context, name string) (string, error) {
+	if err := b.read(ctx, Request{Method: "Holder", Object: datastore.Object{Meta: datastore.Meta{Name: name}}}); err != nil {
+		return "", err
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if s := b.sessions[name]; s != nil {
+		return s.holder, nil
+	}
+	return "", nil
+}
+
+// Challenge implements datastore.Backend. As in etcd, sessions expire by themselves.
+func (b *Fake) Challenge(ctx context.Context, node datastore.NodeID) error {
+	return b.read(ctx, Request{Method: "Challenge", Object: datastore.Object{Meta: datastore.Meta{Name: node.Session()}}})
 }
 
 // Sessions implements datastore.Backend.

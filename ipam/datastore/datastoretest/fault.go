@@ -50,7 +50,7 @@ func (b *Fake) SetFaults(f func(Request) Fault) {
 
 func (b *Fake) faultOf(r Request) Fault {
 	b.mu.Lock()
-	f, disconnected := b.fault, b.disconnected
+	f, disconnected := b.fault, b.disconnected || b.interrupted
 	b.mu.Unlock()
 	if disconnected {
 		return Unavailable
@@ -121,6 +121,15 @@ func (b *Fake) SetConnected(connected bool) {
 	if b.disconnected = !connected; b.disconnected {
 		b.disconnects++
 	}
+	b.notifyLocked()
+}
+
+// SetInterrupted sets whether the database is paused, as an API server may be: requests fail, sessions are in doubt, and
+// watches end with ErrInterrupted.
+func (b *Fake) SetInterrupted(interrupted bool) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.interrupted = interrupted
 	b.notifyLocked()
 }
 

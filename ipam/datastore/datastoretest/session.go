@@ -41,9 +41,21 @@ func holders(ctx context.Context, t *testing.T, b datastore.Backend, prefix stri
 	}
 }
 
+func wantHolder(ctx context.Context, t *testing.T, b datastore.Backend, name, wanted string) {
+	t.Helper()
+	if got, err := b.Holder(ctx, name); got != wanted || err != nil {
+		t.Errorf("the holder of %s is %q, want %q: %v", name, got, wanted, err)
+	}
+}
+
 func sessions(ctx context.Context, t *testing.T, db Database) {
 	leader, node := open(ctx, t, db.A, "leader", "a", never), open(ctx, t, db.A, "node/node-1", "a", never)
-	time.Sleep(2 * ttl) // both are renewed meanwhile
+	time.Sleep(2 * ttl) // both last longer
+	if err := db.B.Challenge(ctx, "node-1"); err != nil {
+		t.Error(err)
+	}
+	wantHolder(ctx, t, db.B, "node/node-1", "a")
+	wantHolder(ctx, t, db.B, "node/node", "")
 	holders(ctx, t, db.B, "", map[string]string{"leader": "a", "node/node-1": "a"})
 	holders(ctx, t, db.B, "node/", map[string]string{"node/node-1": "a"})
 	if err := leader.Context().Err(); err != nil {
@@ -100,7 +112,11 @@ func expiry(ctx context.Context, t *testing.T, db Database) {
 	open(process, t, db.A, "node/node-1", "a", never)
 	kill()
 	holders(ctx, t, db.B, "", map[string]string{"node/node-1": "a"})
+	if err := db.B.Challenge(ctx, "node-1"); err != nil {
+		t.Error(err)
+	}
 	holders(ctx, t, db.B, "", map[string]string{})
+	wantHolder(ctx, t, db.B, "node/node-1", "")
 	if err := open(ctx, t, db.B, "node/node-1", "b", never).Close(ctx); err != nil {
 		t.Error(err)
 	}

@@ -72,6 +72,9 @@ func (b *Backend) OpenSession(ctx context.Context, name, holder string, ttl time
 // Context implements datastore.Session.
 func (s *session) Context() context.Context { return s.ctx }
 
+// Err implements datastore.Session. The session ends before another process can have the lock.
+func (s *session) Err() error { return nil }
+
 // Close implements datastore.Session.
 func (s *session) Close(ctx context.Context) error {
 	s.end(context.Canceled)
@@ -81,6 +84,18 @@ func (s *session) Close(ctx context.Context) error {
 	}
 	return nil
 }
+
+// Holder implements datastore.Backend.
+func (b *Backend) Holder(ctx context.Context, name string) (string, error) {
+	r, err := b.read(ctx, sessions+name)
+	if err != nil || len(r.Kvs) == 0 {
+		return "", err
+	}
+	return string(r.Kvs[0].Value), nil
+}
+
+// Challenge implements datastore.Backend.
+func (b *Backend) Challenge(context.Context, datastore.NodeID) error { return nil }
 
 // Sessions implements datastore.Backend.
 func (b *Backend) Sessions(ctx context.Context, prefix string) (map[string]string, error) {

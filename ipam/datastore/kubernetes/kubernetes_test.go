@@ -138,7 +138,7 @@ func TestServerKilled(t *testing.T) {
 	go func() {
 		watched <- b.Watch(t.Context(), o.Kind, datastore.Selector{}, first.Revision-1, func([]datastore.Event, int64) error { server.Kill(); return nil })
 	}()
-	if err := <-watched; !errors.Is(err, datastore.ErrUnavailable) {
+	if err := <-watched; !errors.Is(err, datastore.ErrInterrupted) {
 		t.Errorf("the watch ended with %v", err)
 	}
 	if _, err := b.Update(t.Context(), first); !errors.Is(err, datastore.ErrUnavailable) {

@@ -1,10 +1,13 @@
 package kubernetes
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
+	"maps"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	apierrors "k8s.io/apimachinery/pkg/api/errors"
@@ -31,6 +34,8 @@ func (r resource) lease() (s leaseSpec) {
 	return s
 }
 
+func (s leaseSpec) ttl() time.Duration { return time.Duration(s.LeaseDurationSeconds) * time.Second }
+
 // observation is when this process first read a version of a Lease. It is used instead of the times in the Lease, because
 // the clocks of nodes differ.
 type observation struct {
@@ -38,7 +43,7 @@ type observation struct {
 	at      time.Time
 }
 
-// expired reports whether a Lease was not renewed for its duration.
+// expired reports whether the Lease of the leader was not renewed for its duration.
 func (b *Backend) expired(lease resource) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -47,7 +52,7 @@ func (b *Backend) expired(lease resource) bool {
 		first = observation{lease.ResourceVersion, time.Now()}
 		b.observed[lease.Name] = first
 	}
-	return time.Since(first.at) > time.Duration(lease.lease().LeaseDurationSeconds)*time.Second
+	return time.Since(first.at) > lease.lease().ttl()
 }
 
 type session struct {
@@ -57,15 +62,28 @@ type session struct {
 	// ended is closed when the Lease is no longer renewed; lease is its last version then.
 	ended chan struct{}
 	lease resource
+	// doubt is the result of Err.
+	doubt atomic.Pointer[error]
 }
 
 func (b *Backend) leases() string {
 	return "/apis/coordination.k8s.io/v1/namespaces/" + b.namespace + "/leases"
 }
 
-// write creates or replaces a Lease, and returns its new version.
+// lease reads the Lease of a session. If there is none, it returns one to create, without a UID.
+func (b *Backend) lease(ctx context.Context, session string) (resource, error) {
+	lease := resource{TypeMeta: metav1.TypeMeta{APIVersion: "coordination.k8s.io/v1", Kind: "Lease"}}
+	lease.Name = strings.ReplaceAll(session, "/", ".")
+	if err := send(ctx, b.client.Get().AbsPath(b.leases(), lease.Name), nil, &lease); err != nil && !apierrors.IsNotFound(err) {
+		return lease, readError(err)
+	}
+	return lease, nil
+}
+
+// write creates or replaces a Lease, which answers a challenge, and returns its new version.
 func (b *Backend) write(ctx context.Context, lease resource, s leaseSpec) (now resource, err error) {
-	s.RenewTime = metav1.NowMicro()
+	s.RenewTime, lease.Annotations = metav1.NowMicro(), maps.Clone(lease.Annotations)
+	delete(lease.Annotations, challengeAnnotation)
 	if lease.Spec, err = json.Marshal(s); err != nil {
 		return now, err
 	}
@@ -78,15 +96,19 @@ func (b *Backend) write(ctx context.Context, lease resource, s leaseSpec) (now r
 
 // OpenSession implements datastore.Backend.
 func (b *Backend) OpenSession(ctx context.Context, name, holder string, ttl time.Duration, takeOver func(string) bool) (datastore.Session, error) {
-	lease := resource{TypeMeta: metav1.TypeMeta{APIVersion: "coordination.k8s.io/v1", Kind: "Lease"}}
-	lease.Name = strings.ReplaceAll(name, "/", ".")
-	err := send(ctx, b.client.Get().AbsPath(b.leases(), lease.Name), nil, &lease)
-	if err != nil && !apierrors.IsNotFound(err) {
-		return nil, readError(err)
+	lease, err := b.lease(ctx, name)
+	if err != nil {
+		return nil, err
 	}
-	last := lease.lease()
-	if err == nil && !b.expired(lease) && !takeOver(last.HolderIdentity) {
+	last, ofNode := lease.lease(), strings.HasPrefix(name, datastore.NodeSessions)
+	switch {
+	case lease.UID == "", !ofNode && b.expired(lease), takeOver(last.HolderIdentity):
+	case !ofNode:
 		return nil, datastore.ErrSessionExists
+	default:
+		if lease, err = b.challenge(ctx, name, lease); err != nil {
+			return nil, err
+		}
 	}
 	metav1.SetMetaDataAnnotation(&lease.ObjectMeta, sessionAnnotation, name)
 	began := time.Now()
@@ -102,11 +124,15 @@ func (b *Backend) OpenSession(ctx context.Context, name, holder string, ttl time
 	}
 	s := &session{backend: b, ended: make(chan struct{}), lease: lease}
 	s.ctx, s.end = context.WithCancelCause(ctx)
-	go s.renew(began.Add(ttl), ttl)
+	if ofNode {
+		go s.answer(ttl)
+	} else {
+		go s.renew(began.Add(ttl), ttl)
+	}
 	return s, nil
 }
 
-// renew renews the Lease until the session ends. It gives up when the Lease has expired for other processes.
+// renew renews the Lease of the leader until the session ends. It gives up when the Lease has expired for other processes.
 func (s *session) renew(expires time.Time, ttl time.Duration) {
 	defer close(s.ended)
 	for wait := ttl / 3; time.Now().Before(expires); {
@@ -137,7 +163,7 @@ func (s *session) renewOnce(expires time.Time) error {
 		// Either another process has the Lease, or the response to a successful renewal was lost.
 		var found resource
 		err = send(ctx, s.backend.client.Get().AbsPath(s.backend.leases(), s.lease.Name), nil, &found)
-		if apierrors.IsNotFound(err) || err == nil && (found.UID != s.lease.UID || found.lease().LeaseTransitions != s.lease.lease().LeaseTransitions) {
+		if apierrors.IsNotFound(err) || err == nil && !s.owns(found) {
 			return datastore.ErrSessionLost
 		}
 		if err == nil {
@@ -148,6 +174,19 @@ func (s *session) renewOnce(expires time.Time) error {
 		s.lease = now
 	}
 	return err
+}
+
+// owns reports whether a Lease that has just been read is still that of the session.
+func (s *session) owns(found resource) bool {
+	return found.UID == s.lease.UID && found.lease().LeaseTransitions == s.lease.lease().LeaseTransitions
+}
+
+// Err implements datastore.Session.
+func (s *session) Err() error {
+	if err := s.doubt.Load(); err != nil {
+		return *err
+	}
+	return nil
 }
 
 // Context implements datastore.Session.
@@ -169,7 +208,16 @@ func (b *Backend) deleteLease(ctx context.Context, lease resource) error {
 	return changeError(send(ctx, b.client.Delete().AbsPath(b.leases(), lease.Name), options, new(resource)))
 }
 
-// Sessions implements datastore.Backend. Leases that have expired are deleted.
+// Holder implements datastore.Backend.
+func (b *Backend) Holder(ctx context.Context, name string) (string, error) {
+	lease, err := b.lease(ctx, name)
+	if err != nil || lease.UID == "" {
+		return "", err
+	}
+	return cmp.Or(lease.lease().HolderIdentity, "unknown"), nil
+}
+
+// Sessions implements datastore.Backend. It leaves out Leases that have missed a renewal by the clock of this host.
 func (b *Backend) Sessions(ctx context.Context, prefix string) (map[string]string, error) {
 	all, _, err := b.list(ctx, b.leases(), "")
 	if err != nil {
@@ -177,16 +225,9 @@ func (b *Backend) Sessions(ctx context.Context, prefix string) (map[string]strin
 	}
 	holders := make(map[string]string)
 	for _, lease := range all {
-		name := lease.Annotations[sessionAnnotation]
-		if name == "" || !strings.HasPrefix(name, prefix) {
-			continue
-		}
-		if !b.expired(lease) {
-			holders[name] = lease.lease().HolderIdentity
-		} else if b.deleteLease(ctx, lease) == nil {
-			b.mu.Lock()
-			delete(b.observed, lease.Name)
-			b.mu.Unlock()
+		name, s := lease.Annotations[sessionAnnotation], lease.lease()
+		if name != "" && strings.HasPrefix(name, prefix) && time.Since(s.RenewTime.Time) < 2*renewEvery*s.ttl() {
+			holders[name] = s.HolderIdentity
 		}
 	}
 	return holders, nil

@@ -24,8 +24,11 @@ const maxBatch = 1000
 func (b *Backend) Watch(ctx context.Context, kind datastore.Kind, s datastore.Selector, after int64, f func([]datastore.Event, int64) error) error {
 	for {
 		began := time.Now()
-		err := b.stream(ctx, kind, s, &after, f)
-		// The API server ends each watch after some minutes.
+		err := b.stream(ctx, kind, path(kind), fieldSelector(s), after, func(events []datastore.Event, revision int64) error {
+			after = revision
+			return f(events, revision)
+		})
+		// The API server ends each watch after 30 to 60 minutes.
 		if !errors.Is(err, io.EOF) || time.Since(began) < time.Second {
 			return err
 		}
@@ -33,9 +36,9 @@ func (b *Backend) Watch(ctx context.Context, kind datastore.Kind, s datastore.Se
 }
 
 // stream reports the events of one request to watch, and returns io.EOF when the server ended it.
-func (b *Backend) stream(ctx context.Context, kind datastore.Kind, s datastore.Selector, after *int64, f func([]datastore.Event, int64) error) error {
-	r := b.client.Get().AbsPath(path(kind)).Param("watch", "1").Param("allowWatchBookmarks", "1").
-		Param("resourceVersion", strconv.FormatInt(*after, 10)).Param("fieldSelector", fieldSelector(s))
+func (b *Backend) stream(ctx context.Context, kind datastore.Kind, path, selector string, after int64, f func([]datastore.Event, int64) error) error {
+	r := b.client.Get().AbsPath(path).Param("watch", "1").Param("allowWatchBookmarks", "1").
+		Param("resourceVersion", strconv.FormatInt(after, 10)).Param("fieldSelector", selector)
 	body, err := r.Stream(ctx)
 	if err != nil {
 		return watchError(ctx, err)
@@ -65,14 +68,13 @@ func (b *Backend) stream(ctx context.Context, kind datastore.Kind, s datastore.S
 			return watchError(ctx, err)
 		}
 		o := r.object(kind)
-		*after = o.Revision
 		if e.Type != "BOOKMARK" {
 			events = append(events, datastore.Event{Object: o, Deleted: e.Type == "DELETED"})
 		}
 		if lines.Buffered() > 0 && len(events) < maxBatch {
 			continue
 		}
-		if err := f(events, *after); err != nil {
+		if err := f(events, o.Revision); err != nil {
 			return err
 		}
 		events = nil
@@ -86,6 +88,8 @@ func watchError(ctx context.Context, err error) error {
 		return context.Cause(ctx)
 	case errors.As(err, &status) && status.Status().Code == http.StatusGone:
 		return datastore.ErrCompacted
+	case status != nil && !apierrors.IsTooManyRequests(err) && !apierrors.IsServiceUnavailable(err), errors.As(err, new(*json.UnmarshalTypeError)):
+		return fmt.Errorf("%w: %w", datastore.ErrUnavailable, err)
 	}
-	return fmt.Errorf("%w: %w", datastore.ErrUnavailable, err)
+	return fmt.Errorf("%w: %w", datastore.ErrInterrupted, err)
 }

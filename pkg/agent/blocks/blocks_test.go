@@ -453,23 +453,60 @@ func TestSessionExists(t *testing.T) {
 	})
 }
 
-// TestReconnect: an agent whose session has expired does not ask for the sessions. On Kubernetes, that reads those of all nodes.
-func TestReconnect(t *testing.T) {
+// TestPause: an idle agent sends no requests of its own. While the datastore pauses it claims nothing, and afterwards it goes on
+// without a write and without a list.
+func TestPause(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		b := datastoretest.NewFake()
+		createPool(t, b, "lan", "192.0.2.0/24", v1alpha1.PoolFlat)
+		n := start(t, b, "n1", t.TempDir())
+		if _, err := n.add(t, "lan", "c1"); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(time.Hour)
+		var resuming atomic.Bool
+		b.SetFaults(func(r datastoretest.Request) datastoretest.Fault {
+			if !resuming.Load() || r.Method != "Watch" && r.Selector.Name == "" {
+				t.Errorf("after the pause: %t, %+v", resuming.Load(), r)
+			}
+			return datastoretest.None
+		})
+		time.Sleep(10 * time.Minute)
+		b.SetInterrupted(true)
+		if err := n.claim(t.Context(), client.Claim{Pool: "lan", Owner: "c2"}); err == nil || !strings.Contains(err.Error(), "not connected") {
+			t.Errorf("a claim with a session that is in doubt: %v", err)
+		}
+		time.Sleep(time.Minute)
+		if m := n.State.Snapshot().Membership; m.Reason == "" || !n.isAway() {
+			t.Errorf("in the pause: %+v, away: %t", m, n.isAway())
+		}
+		resuming.Store(true)
+		b.SetInterrupted(false)
+		time.Sleep(10 * time.Minute)
+		if m := n.State.Snapshot().Membership; m.Reason != "" || n.Err() != nil {
+			t.Errorf("after the pause: %+v, %v", m, n.Err())
+		}
+		b.SetFaults(nil)
+	})
+}
+
+// TestBootWithoutNetwork: however long the datastore was away, a node connects so soon that it claims within 30 seconds, with the
+// wait for the session from before the boot.
+func TestBootWithoutNetwork(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		b := datastoretest.NewFake()
 		n := start(t, b, "n1", t.TempDir())
-		var asked atomic.Bool
-		b.SetFaults(func(r datastoretest.Request) datastoretest.Fault {
-			if r.Method == "Sessions" && r.Object.Name == "node/n1" {
-				asked.Store(true)
+		for range 10 {
+			b.SetConnected(false)
+			b.ExpireSession("node/n1")
+			time.Sleep(5 * time.Minute)
+			b.SetConnected(true)
+			time.Sleep(25*time.Second - datastore.SessionTTL)
+			if err := n.Err(); err != nil {
+				t.Error(err)
 			}
-			return datastoretest.None
-		})
-		b.ExpireSession("node/n1")
-		time.Sleep(time.Minute)
-		if err := n.Err(); err != nil || asked.Load() {
-			t.Errorf("%v, asked for the session: %t", err, asked.Load())
 		}
 	})
 }

@@ -225,6 +225,9 @@ func (t *Task) syncBlocks(ctx context.Context, r *registration) error {
 	}
 	last, errs := make(map[string]synced), event.ErrorLog{Log: t.Log}
 	for {
+		if err := t.awaitSession(ctx); err != nil {
+			return err
+		}
 		t.file.update(func(*State) {}) // again, if it could not be written
 		if err := t.checkNode(ctx, r); err != nil {
 			return err

@@ -39,8 +39,8 @@ const (
 	// twinTimeout is when an agent stops trying to connect because another one runs with its identity. Otherwise it would take over the
 	// blocks that containers of the other host use, as soon as that host is cut off.
 	twinTimeout = time.Minute
-	// minDelay and maxDelay bound the time to the next attempt to connect.
-	minDelay, maxDelay = time.Second, 30 * time.Second
+	// minDelay and maxDelay bound the time to the next attempt to connect. After a boot, datastore.SessionTTL is added.
+	minDelay, maxDelay = time.Second, 5 * time.Second
 	// leaveTimeout is how long the release of unused blocks may take while the node shuts down.
 	leaveTimeout = 5 * time.Second
 	// claimPatience is how long after the loss of the datastore, or the start, an ADD still waits for it. nerdctl starts one container after
@@ -100,6 +100,7 @@ type Task struct {
 
 	mu        sync.Mutex
 	err       error                        // why this node is not connected; nil while it is
+	doubt     func() error                 // Err of the session in which this node has registered
 	errSince  time.Time                    // when err was last nil, or the start
 	pools     map[string]block.Pool        // in use, by UID
 	reasons   map[string]datastore.Problem // why others are not, by name
@@ -211,6 +212,9 @@ func (t *Task) Pools() map[string]block.Pool {
 func (t *Task) Err() error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+	if t.err == nil {
+		return t.doubt()
+	}
 	return t.err
 }
 
@@ -271,6 +275,24 @@ func (t *Task) stayConnected(ctx context.Context) {
 	}
 }
 
+// awaitSession returns when the session is not in doubt. Meanwhile this node counts as not connected, but it does not have
+// to register again.
+func (t *Task) awaitSession(ctx context.Context) error {
+	err := t.session.Err()
+	if err == nil {
+		return nil
+	}
+	for t.setErr(err); t.session.Err() != nil; {
+		select {
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		case <-time.After(claimInterval):
+		}
+	}
+	t.setErr(nil)
+	return nil
+}
+
 func (t *Task) setErr(err error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -292,16 +314,16 @@ func (t *Task) connect(ctx context.Context) error {
 	holder := fmt.Sprintf("%s, boot %s, %s", t.Hostname, boot, t.Ledger.RunDir())
 	if t.session != nil && t.session.Context().Err() == nil {
 		// The datastore may have been reset, with the session.
-		all, err := t.Backend.Sessions(ctx, "node/"+string(t.Node))
+		stored, err := t.Backend.Holder(ctx, t.Node.Session())
 		if err != nil {
 			return err
 		}
-		if all["node/"+string(t.Node)] != holder {
+		if stored != holder {
 			_ = t.session.Close(ctx)
 		}
 	}
 	if t.session == nil || t.session.Context().Err() != nil {
-		t.session, err = t.Backend.OpenSession(ctx, "node/"+string(t.Node), holder, datastore.SessionTTL, func(other string) bool { return other == holder })
+		t.session, err = t.Backend.OpenSession(ctx, t.Node.Session(), holder, datastore.SessionTTL, func(other string) bool { return other == holder })
 	}
 	if errors.Is(err, datastore.ErrSessionExists) {
 		return fmt.Errorf(`another agent is running with the same node identity, %s: %w; if it is on another machine, set "node" in the underlayd.json of one of them; after a reboot this passes within %v`, t.Node, err, datastore.SessionTTL)
@@ -315,6 +337,9 @@ func (t *Task) connect(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
+		t.mu.Lock()
+		t.doubt = t.session.Err
+		t.mu.Unlock()
 		t.setErr(nil)
 		t.Log.Info("connected to the datastore", "node", t.Node)
 		if t.Lead != nil {

@@ -111,10 +111,12 @@ func run(ctx context.Context, o options, log *slog.Logger) (err error) {
 	server := newAgents(cache, log)
 	metrics.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "underlay_controller_agents", Help: "Agents that are connected to this controller."},
 		func() float64 { return float64(server.Agents()) }))
-	c := controller.New(controller.Config{Backend: backend, Cache: cache, Log: log, Registry: metrics, Kubernetes: kube.New(client, log)})
+	nodes := kube.NewNodes(client, backend, log)
+	c := controller.New(controller.Config{Backend: backend, Cache: cache, Log: log, Registry: metrics, Kubernetes: kube.New(client, nodes, log)})
 
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(func() error { _ = cache.Run(ctx); return nil })
+	group.Go(func() error { nodes.Run(ctx); return nil })
 	group.Go(func() error { return server.run(ctx, datastore.Client{Backend: backend}, o, hostname, conf.Host) })
 	if o.probeSocket != "" {
 		_ = os.Remove(o.probeSocket) // that of the last container; if it stays, serve fails

@@ -6,6 +6,7 @@ import (
 	"fmt"
 
 	nad "github.com/k8snetworkplumbingwg/network-attachment-definition-client/pkg/apis/k8s.cni.cncf.io/v1"
+	coordinationv1 "k8s.io/api/coordination/v1"
 	corev1 "k8s.io/api/core/v1"
 	networkingv1 "k8s.io/api/networking/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
@@ -37,18 +38,19 @@ type (
 
 // Client has typed clients of the resources that the controller uses. The clientset of client-go would link all of the API.
 type Client struct {
-	nodes        resource[*corev1.Node, *corev1.NodeList]
-	namespaces   resource[*corev1.Namespace, *corev1.NamespaceList]
-	services     resource[*corev1.Service, *corev1.ServiceList]
-	serviceCIDRs resource[*networkingv1.ServiceCIDR, *networkingv1.ServiceCIDRList]
-	events       func(namespace string) resource[*corev1.Event, *corev1.EventList]
-	definitions  func(namespace string) resource[*definition, *definitionList]
+	nodes         resource[*corev1.Node, *corev1.NodeList]
+	namespaces    resource[*corev1.Namespace, *corev1.NamespaceList]
+	services      resource[*corev1.Service, *corev1.ServiceList]
+	serviceCIDRs  resource[*networkingv1.ServiceCIDR, *networkingv1.ServiceCIDRList]
+	kubeletLeases resource[*coordinationv1.Lease, *coordinationv1.LeaseList]
+	events        func(namespace string) resource[*corev1.Event, *corev1.EventList]
+	definitions   func(namespace string) resource[*definition, *definitionList]
 }
 
 // NewClient returns a Client, which connects at the first request.
 func NewClient(conf *rest.Config) (*Client, error) {
 	scheme := runtime.NewScheme()
-	err := errors.Join(corev1.AddToScheme(scheme), networkingv1.AddToScheme(scheme), nad.AddToScheme(scheme))
+	err := errors.Join(corev1.AddToScheme(scheme), coordinationv1.AddToScheme(scheme), networkingv1.AddToScheme(scheme), nad.AddToScheme(scheme))
 	group := func(path string, version schema.GroupVersion) rest.Interface {
 		c := rest.CopyConfig(conf)
 		c.APIPath, c.GroupVersion, c.NegotiatedSerializer = path, &version, serializer.NewCodecFactory(scheme).WithoutConversion()
@@ -57,7 +59,7 @@ func NewClient(conf *rest.Config) (*Client, error) {
 		return client
 	}
 	core, npwg := group("/api", corev1.SchemeGroupVersion), group("/apis", nad.SchemeGroupVersion)
-	networking := group("/apis", networkingv1.SchemeGroupVersion)
+	networking, coordination := group("/apis", networkingv1.SchemeGroupVersion), group("/apis", coordinationv1.SchemeGroupVersion)
 	if err != nil {
 		return nil, fmt.Errorf("kubernetes: %w", err)
 	}
@@ -70,6 +72,8 @@ func NewClient(conf *rest.Config) (*Client, error) {
 		services: gentype.NewClientWithList("services", core, codec, "", empty[corev1.Service], empty[corev1.ServiceList],
 			gentype.PrefersProtobuf[*corev1.Service]()),
 		serviceCIDRs: gentype.NewClientWithList("servicecidrs", networking, codec, "", empty[networkingv1.ServiceCIDR], empty[networkingv1.ServiceCIDRList]),
+		kubeletLeases: gentype.NewClientWithList("leases", coordination, codec, corev1.NamespaceNodeLease,
+			empty[coordinationv1.Lease], empty[coordinationv1.LeaseList]),
 		events: func(namespace string) resource[*corev1.Event, *corev1.EventList] {
 			return gentype.NewClientWithList("events", core, codec, namespace, empty[corev1.Event], empty[corev1.EventList])
 		},

@@ -6,13 +6,10 @@ package kube
 import (
 	"context"
 	"log/slog"
-	"slices"
 	"sync"
 	"time"
 
 	corev1 "k8s.io/api/core/v1"
-	apierrors "k8s.io/apimachinery/pkg/api/errors"
-	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/runtime"
 	"k8s.io/apimachinery/pkg/types"
 	"k8s.io/client-go/tools/cache"
@@ -30,9 +27,9 @@ const requestTimeout = 5 * time.Second
 type cluster struct {
 	*definitions
 	*serviceAddresses
+	*Nodes
 	changed func()
 	client  *Client
-	nodes   cache.TypedSharedIndexInformer[*corev1.Node]
 
 	broadcaster record.EventBroadcaster
 	recorder    record.EventRecorder
@@ -40,23 +37,13 @@ type cluster struct {
 	records chan struct{}
 }
 
-// New returns controller.Config.Kubernetes.
-func New(client *Client, log *slog.Logger) func(changed func()) controller.Kubernetes {
+// New returns controller.Config.Kubernetes. The caller runs nodes.
+func New(client *Client, nodes *Nodes, log *slog.Logger) func(changed func()) controller.Kubernetes {
 	return func(changed func()) controller.Kubernetes {
-		c := &cluster{definitions: newDefinitions(client, log, changed), client: client, nodes: newInformer(client.nodes, &corev1.Node{}),
+		c := &cluster{definitions: newDefinitions(client, log, changed), client: client, Nodes: nodes,
 			serviceAddresses: newServiceAddresses(client, changed), changed: changed, broadcaster: record.NewBroadcaster(), records: make(chan struct{})}
 		c.recorder = c.broadcaster.NewRecorder(runtime.NewScheme(), corev1.EventSource{Component: "underlay-controller"})
-		must(c.nodes.SetTransform(trimNode))
-		for _, p := range []controller.Presence{controller.Silent, controller.Off} {
-			_, err := c.nodes.AddTypedEventHandler(cache.TypedFilteringResourceEventHandler[*corev1.Node]{
-				FilterFunc: func(n *corev1.Node) bool { return presence(n) == p },
-				Handler: cache.TypedResourceEventHandlerFuncs[*corev1.Node]{
-					AddFunc:    func(*corev1.Node) { changed() },
-					DeleteFunc: func(cache.DeletedObject[*corev1.Node]) { changed() },
-				},
-			})
-			must(err)
-		}
+		nodes.changed.Store(&changed)
 		return c
 	}
 }
@@ -67,7 +54,6 @@ func (c *cluster) Run(ctx context.Context) {
 	c.broadcaster.StartRecordingToSink(eventSink{ctx, c.client})
 	close(c.records)
 	var running sync.WaitGroup
-	running.Go(func() { c.nodes.RunWithContext(ctx) })
 	running.Go(func() { c.services.RunWithContext(ctx) })
 	running.Go(func() { c.cidrs.RunWithContext(ctx) })
 	running.Go(func() {
@@ -84,50 +70,4 @@ func (c *cluster) Warn(about datastore.Object, reason, message string) {
 	<-c.records
 	c.recorder.Event(&corev1.ObjectReference{APIVersion: v1alpha1.GroupVersion.String(), Kind: string(about.Kind), Name: about.Name,
 		UID: types.UID(about.UID)}, corev1.EventTypeWarning, reason, message)
-}
-
-// Presence implements controller.Kubernetes.
-func (c *cluster) Presence(node datastore.NodeID) controller.Presence {
-	if n, found, _ := c.nodes.GetStore().GetByKey(string(node)); found { // a store in memory has no errors
-		return presence(n.(*corev1.Node))
-	}
-	return controller.Reporting
-}
-
-// IsOff implements controller.Kubernetes. A deleted Node is no proof, since the containers of the node may run.
-func (c *cluster) IsOff(ctx context.Context, node datastore.NodeID) (bool, error) {
-	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
-	defer cancel()
-	n, err := c.client.nodes.Get(ctx, string(node), metav1.GetOptions{})
-	if apierrors.IsNotFound(err) {
-		return false, nil
-	}
-	return err == nil && presence(n) == controller.Off, err
-}
-
-// presence needs more than the taint out-of-service for Off: after the node has started again, the taint stays until someone
-// removes it.
-func presence(n *corev1.Node) controller.Presence {
-	switch {
-	case !slices.ContainsFunc(n.Status.Conditions, func(c corev1.NodeCondition) bool {
-		return c.Type == corev1.NodeReady && c.Status == corev1.ConditionUnknown
-	}):
-		return controller.Reporting
-	case slices.ContainsFunc(n.Spec.Taints, func(t corev1.Taint) bool { return t.Key == corev1.TaintNodeOutOfService }):
-		return controller.Off
-	}
-	return controller.Silent
-}
-
-// trimNode keeps what presence reads.
-func trimNode(o any) (any, error) {
-	n, ok := o.(*corev1.Node)
-	if !ok {
-		return o, nil
-	}
-	return &corev1.Node{
-		ObjectMeta: metav1.ObjectMeta{Name: n.Name, UID: n.UID, ResourceVersion: n.ResourceVersion},
-		Spec:       corev1.NodeSpec{Taints: n.Spec.Taints},
-		Status:     corev1.NodeStatus{Conditions: n.Status.Conditions},
-	}, nil
 }

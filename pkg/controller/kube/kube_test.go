@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"net/netip"
 	"slices"
 	"strings"
 	"sync"
@@ -15,6 +14,7 @@ import (
 	"time"
 
 	nad "github.com/k8snetworkplumbingwg/network-attachment-definition-client/pkg/apis/k8s.cni.cncf.io/v1"
+	coordinationv1 "k8s.io/api/coordination/v1"
 	corev1 "k8s.io/api/core/v1"
 	networkingv1 "k8s.io/api/networking/v1"
 	apierrors "k8s.io/apimachinery/pkg/api/errors"
@@ -79,7 +79,7 @@ func run(t *testing.T, test func(f *fixture)) {
 	synctest.Test(t, func(t *testing.T) {
 		scheme := runtime.NewScheme()
 		f := &fixture{T: t, api: &clienttesting.Fake{}, store: datastore.Client{Backend: datastoretest.NewFake()}}
-		f.must(nil, errors.Join(corev1.AddToScheme(scheme), networkingv1.AddToScheme(scheme), nad.AddToScheme(scheme)))
+		f.must(nil, errors.Join(corev1.AddToScheme(scheme), coordinationv1.AddToScheme(scheme), networkingv1.AddToScheme(scheme), nad.AddToScheme(scheme)))
 		tracker := clienttesting.NewObjectTracker(scheme, serializer.NewCodecFactory(scheme).UniversalDecoder())
 		f.api.AddReactor("*", "*", clienttesting.ObjectReaction(tracker))
 		f.api.AddWatchReactor("*", func(a clienttesting.Action) (bool, watch.Interface, error) {
@@ -93,6 +93,8 @@ func run(t *testing.T, test func(f *fixture)) {
 			services:   newFake(f.api, core("services"), "Service", "", func(l *corev1.ServiceList) *[]corev1.Service { return &l.Items }),
 			serviceCIDRs: newFake(f.api, networkingv1.SchemeGroupVersion.WithResource("servicecidrs"), "ServiceCIDR", "",
 				func(l *networkingv1.ServiceCIDRList) *[]networkingv1.ServiceCIDR { return &l.Items }),
+			kubeletLeases: newFake(f.api, coordinationv1.SchemeGroupVersion.WithResource("leases"), "Lease", corev1.NamespaceNodeLease,
+				func(l *coordinationv1.LeaseList) *[]coordinationv1.Lease { return &l.Items }),
 			events: func(namespace string) resource[*corev1.Event, *corev1.EventList] {
 				return newFake(f.api, core("events"), "Event", namespace, func(l *corev1.EventList) *[]corev1.Event { return &l.Items })
 			},
@@ -115,9 +117,11 @@ func (f *fixture) must(_ any, err error) {
 
 func (f *fixture) start() {
 	log := slog.New(slog.NewTextHandler(f.Output(), nil))
-	c := controller.New(controller.Config{Backend: f.store.Backend, Log: log, Kubernetes: New(f.Client, log)})
+	nodes := NewNodes(f.Client, f.store.Backend, log)
+	c := controller.New(controller.Config{Backend: f.store.Backend, Log: log, Kubernetes: New(f.Client, nodes, log)})
 	ctx, cancel := context.WithCancel(f.Context())
 	var running sync.WaitGroup
+	running.Go(func() { nodes.Run(ctx) })
 	running.Go(func() { _ = c.Run(ctx, "test", func() time.Duration { return time.Second }) })
 	f.Cleanup(func() { cancel(); running.Wait(); time.Sleep(time.Minute) }) // the recorder ends a moment later
 }
@@ -267,41 +271,5 @@ func TestDefinitionErrors(t *testing.T) {
 		f.wantReady("lan", "Ready: NetworkAttachmentDefinition a/lan: a quota")
 		allowed.Store(true)
 		f.wantDefinitions("a/lan* b/lan*")
-	})
-}
-
-// TestIsOff: a node is off if an administrator says so by the taint, until it is ready again. If its Node was deleted, its
-// containers may run.
-func TestIsOff(t *testing.T) {
-	run(t, func(f *fixture) {
-		pool := datastoretest.PutPool(f.T, f.store, "lan", "ipv4: {ranges: [{subnet: 192.0.2.0/24}]}")
-		nodes := []struct {
-			name, taint string
-			ready       corev1.ConditionStatus
-		}{
-			{"off", corev1.TaintNodeOutOfService, corev1.ConditionUnknown}, {"returned", corev1.TaintNodeOutOfService, corev1.ConditionTrue},
-			{"broken", corev1.TaintNodeOutOfService, corev1.ConditionFalse}, {"drained", corev1.TaintNodeUnschedulable, corev1.ConditionUnknown},
-			{name: "deleted"},
-		}
-		for i, n := range nodes {
-			id, cidr := datastore.NodeID(n.name), netip.MustParsePrefix(fmt.Sprintf("192.0.2.%d/32", i+1))
-			f.must(f.store.CreateBlock(f.Context(), datastore.BlockSpec{Pool: pool.UID, PoolName: "lan", CIDR: cidr, Node: id}))
-			if n.name != "deleted" {
-				f.must(nil, f.store.SetNode(f.Context(), id, datastore.NodeSpec{}))
-				f.must(f.nodes.Create(f.Context(), &corev1.Node{ObjectMeta: metav1.ObjectMeta{Name: n.name}}, metav1.CreateOptions{}))
-			}
-		}
-		f.start()
-		time.Sleep(time.Minute)
-		for _, n := range nodes[:4] {
-			f.must(f.nodes.Update(f.Context(), &corev1.Node{ObjectMeta: metav1.ObjectMeta{Name: n.name}, Spec: corev1.NodeSpec{Taints: []corev1.Taint{{Key: n.taint}}},
-				Status: corev1.NodeStatus{Conditions: []corev1.NodeCondition{{Type: corev1.NodeReady, Status: n.ready}}}}, metav1.UpdateOptions{}))
-		}
-		time.Sleep(time.Second)
-		for _, n := range nodes {
-			if blocks, err := f.store.Blocks(f.Context(), datastore.Selector{Node: datastore.NodeID(n.name)}); err != nil || (len(blocks) == 0) != (n.name == "off") {
-				f.Errorf("%s has %d blocks: %v", n.name, len(blocks), err)
-			}
-		}
 	})
 }

@@ -57,10 +57,13 @@ rules:
   - apiGroups: [policy.networking.k8s.io]
     resources: [clusternetworkpolicies]
     verbs: [get, list, watch]
-  # Their CRD may be installed at any time.
+  # These CRDs may be installed at any time.
   - apiGroups: [apiextensions.k8s.io]
     resources: [customresourcedefinitions]
-    resourceNames: [clusternetworkpolicies.policy.networking.k8s.io]
+    resourceNames:
+      - clusternetworkpolicies.policy.networking.k8s.io
+      - multi-networkpolicies.k8s.cni.cncf.io
+      - network-attachment-definitions.k8s.cni.cncf.io
     verbs: [list, watch]
   # `underlayctl trace` follows Services. Agents watch them only on Linux before 6.4, where policies do not see their translation.
   - apiGroups: [""]
@@ -78,7 +81,7 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: underlay
 subjects:
   - {kind: ServiceAccount, name: underlayd, namespace: {{ .Release.Namespace }}}
 ---
-# Each agent renews a Lease.
+# Each agent holds a Lease, and watches it for challenges.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -110,7 +113,8 @@ metadata:
   name: underlay-controller
   namespace: {{ .Release.Namespace }}
 ---
-# The controller that leads renews a Lease. It reads those of removed nodes, and deletes them when they have expired.
+# The controller that leads renews a Lease. Controllers challenge those of nodes that were removed or are out of service, and delete
+# them if no agent answers.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -119,11 +123,27 @@ metadata:
 rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
-    verbs: [list, create, delete]
+    verbs: [get, create, update, delete]
+---
+# A node that is out of service is off only if its kubelet has stopped renewing its Lease.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: underlay-controller-kubelets
+  namespace: kube-node-lease
+rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
-    resourceNames: [leader]
-    verbs: [get, update]
+    verbs: [get]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: underlay-controller-kubelets
+  namespace: kube-node-lease
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: underlay-controller-kubelets}
+subjects:
+  - {kind: ServiceAccount, name: underlay-controller, namespace: {{ .Release.Namespace }}}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
