@@ -9,6 +9,8 @@ const (
 	// MaxSpares is the maximum number of free addresses per range set of a flat pool that a node keeps for future ADDs. In a routed pool, it
 	// keeps a whole block.
 	MaxSpares = 16
+	// MaxRecent limits Usage.Recent. With that many allocations, a node keeps MaxSpares.
+	MaxRecent = MaxSpares + 3
 	// RecentPeriod is the period that Usage.Recent covers.
 	RecentPeriod = 30 * time.Second
 )
@@ -40,7 +42,7 @@ type Usage struct {
 	// Unused counts, for each range set, the addresses in claimed blocks that are neither allocated nor quarantined. Those in cooldown
 	// count; those in blocks that are being released do not.
 	Unused []int
-	// Recent counts the allocations of the last 30 seconds, up to MaxSpares.
+	// Recent counts the allocations of the last 30 seconds, up to MaxRecent.
 	Recent int
 	// LastUsed is when an address of the pool was last allocated or in use here; zero for never.
 	LastUsed time.Time

@@ -42,7 +42,7 @@ func TestClusterHosts(t *testing.T) {
 	}
 
 	for _, m := range c.Nodes {
-		waitSpares(m, "tenants", 2)
+		m.WaitSpares("tenants")
 	}
 	h2.StopAgent(syscall.SIGKILL) // kills an agent
 	add(h2, "c")
@@ -51,6 +51,8 @@ func TestClusterHosts(t *testing.T) {
 	add(h1, "c")
 	e2etest.WantOK(t, "DEL without the datastore", all[4].CNI.Del(t.Context(), all[4].Conf, all[4].Runtime))
 	h3.StopAgent(syscall.SIGKILL)
+	delete(seen, all[4].Addrs[0]) // h3 has no other addresses left
+	delete(seen, all[4].Addrs[1])
 	d := add(h3, "d")
 	e2etest.WantOK(t, "CHECK without an agent", d.CNI.Check(t.Context(), d.Conf, d.Runtime))
 	e2etest.WantOK(t, "DEL without an agent", all[0].CNI.Del(t.Context(), all[0].Conf, all[0].Runtime))
@@ -85,7 +87,7 @@ func TestClusterPartition(t *testing.T) {
 	h2, h3 := c.Nodes[1], c.Nodes[2]
 	pod := [][2]string{{"K8S_POD_NAMESPACE", "db"}, {"K8S_POD_NAME", "web-0"}}
 	was := e2etest.Attach(t, h2.Host, "a", h2.FromPool("tenants", nil), pod...)
-	waitSpares(h2, "tenants", 1)
+	h2.WaitSpares("tenants")
 	h2.Cut(true)
 	_, rt := e2etest.NewContainer(t, h3.Host, "a")
 	rt.Args = pod

@@ -32,8 +32,8 @@ func TestClusterKubernetes(t *testing.T) {
 	e2etest.Reaches(t, first.Station, add(h2, "a").Station)
 	add(h3, "a")
 
-	waitSpares(h1, "few", 1)
-	waitSpares(h2, "few", 1)
+	h1.WaitSpares("few")
+	h2.WaitSpares("few")
 	api.Kill()
 	add(h1, "b")
 	h2.StopAgent(syscall.SIGKILL)

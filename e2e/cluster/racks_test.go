@@ -258,7 +258,7 @@ func TestNamespaceQuota(t *testing.T) {
 	e2etest.WantOK(t, "after a DEL", err)
 
 	// Without its agent, a host still counts its own addresses, and uses its spares.
-	waitSpares(h2, "shared", 1)
+	h2.WaitSpares("shared")
 	h2.StopAgent(syscall.SIGKILL)
 	_, err = add(h2, "shop2", "alone", 1)
 	e2etest.WantError(t, err, 11, `namespace "shop2" has 3 addresses`)

@@ -113,6 +113,26 @@ func (m *Node) StartAgent(bin string, env ...string) {
 // EtcdDir returns the data directory of etcd, on the host that embeds it.
 func (m *Node) EtcdDir() string { return filepath.Join(filepath.Dir(m.DataDir), "etcd") }
 
+// WaitSpares waits until the host has a spare of each range set of a cluster pool, so that one ADD needs no agent. An agent
+// claims them after the first ADD, once the pool has a status.
+func (m *Node) WaitSpares(pool string) {
+	m.T.Helper()
+	Within(m.T, func() error {
+		l := LedgerOf(m.Host)
+		p, err := l.ClusterPool(m.T.Context(), pool)
+		if err != nil {
+			return err
+		}
+		counts, err := l.Counts(m.T.Context(), p)
+		for _, n := range counts {
+			if n.Allocatable() == 0 {
+				return fmt.Errorf("%s has no free address of pool %s in its blocks: %+v", m.Name, pool, n)
+			}
+		}
+		return err
+	})
+}
+
 // StopAgent sends a signal to the agent, if it runs, and waits for its exit.
 func (m *Node) StopAgent(s syscall.Signal) {
 	m.Mu.Lock()

@@ -25,11 +25,11 @@ var layers = []struct {
 
 	{"pkg/cmd/underlayctl", []string{"pkg/underlayctl"}, "a main"},
 	{"pkg/cmd/underlayd", []string{"pkg/agent", "pkg/agent/api"}, "a main"},
-	{"pkg/cmd/underlay-controller", []string{"pkg/controller", "pkg/controller/kube", "pkg/stream", "ipam/datastore", "ipam/datastore/kubernetes"}, "a main"},
+	{"pkg/cmd/underlay-controller", []string{"pkg/controller", "pkg/controller/kube", "pkg/hints", "pkg/stream", "ipam/datastore", "ipam/datastore/kubernetes"}, "a main"},
 	{"pkg/controller", []string{"ipam", "ipam/block", "ipam/datastore"}, "what runs once in a cluster, with any datastore"},
 	{"pkg/controller/kube", []string{"pkg/controller", "pkg/netconf", "ipam/datastore"}, "the part of the controller that the agent does not link"},
 	{"pkg/agent", []string{"pkg/agent/api", "ipam", "ipam/block", "ipam/client", "ipam/datastore", "ipam/datastore/etcd", "ipam/datastore/kubernetes", "ipam/ledger", "pkg/acd",
-		"pkg/attachment", "pkg/controller", "pkg/guard", "pkg/link", "pkg/netconf", "pkg/netns", "pkg/nftables", "pkg/reconciler", "pkg/routetable", "pkg/rtnl", "pkg/stream", "pkg/vxlan"},
+		"pkg/attachment", "pkg/controller", "pkg/guard", "pkg/hints", "pkg/link", "pkg/netconf", "pkg/netns", "pkg/nftables", "pkg/reconciler", "pkg/routetable", "pkg/rtnl", "pkg/stream", "pkg/vxlan"},
 		"the agent claims blocks and keeps the host's network as the datastore says"},
 	{"pkg/agent/state/statetest", []string{"pkg/agent", "ipam", "ipam/datastore", "ipam/ledger", "pkg/testutil"}, "for the tests of tasks"},
 	{"pkg/agent/api", []string{"ipam/datastore"}, "a client for other programs, which links nothing of the agent"},
@@ -42,6 +42,7 @@ var layers = []struct {
 	{"pkg/apis/v1alpha1", nil, "the types of the API, for other programs, too"},
 	{"pkg/apis/admission", []string{"ipam/datastore"}, "what the API server of Kubernetes does, for objects in etcd"},
 	{"pkg/stream", []string{"ipam/datastore"}, "the connection between agents and controllers; it knows nothing of what they say"},
+	{"pkg/hints", []string{"ipam", "ipam/block", "ipam/datastore", "pkg/stream"}, "both ends of the questions for free blocks and quotas"},
 	{"pkg/netconf", []string{"ipam/datastore"}, "the CNI configuration of a Network, without I/O"},
 
 	{"ipam", nil, "the types of the domain have no I/O"},

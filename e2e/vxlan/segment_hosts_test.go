@@ -234,6 +234,7 @@ func TestSegmentOfNetwork(t *testing.T) {
 	}
 	waitEndpoints(h1, network.Status.VNI, 2)
 	e2etest.PingBoth(t, r1.Station, r2.Station)
+	h1.WaitSpares("red")
 	h1.StopAgent(syscall.SIGKILL)
 	r3 := e2etest.Attach(t, h1.Host, "r3", conf)
 	for _, a := range []*e2etest.Attachment{r1, r2, r3} {

@@ -3,44 +3,20 @@ package block
 import (
 	"cmp"
 	"context"
-	"encoding/binary"
 	"errors"
 	"fmt"
-	"math"
-	"math/bits"
+	"iter"
 	"net/netip"
 	"slices"
 	"strings"
 	"time"
 
-	"go4.org/netipx"
-
 	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/datastore"
 )
 
-const (
-	// randomTries is the number of random blocks that a claim tries before it lists all blocks of the pool.
-	randomTries = 8
-	// maxFallbackList is the size of the largest range set for which a claim with Fallback lists all blocks of the pool. The plugin waits
-	// only two seconds for such a claim, and listing the blocks of a much larger range set could take longer.
-	maxFallbackList = 10_000
-	// undoTimeout is how long a claim may take to delete a record that it must not keep.
-	undoTimeout = 5 * time.Second
-)
-
-var (
-	// errNoNewBlock: claimAnyNewBlock found no block without a record in its attempts.
-	errNoNewBlock = errors.New("all blocks that were tried have a record")
-	// errQuotaExceeded: no block can be created, although some may have no record.
-	errQuotaExceeded = errors.New("the quota of the pool is used up")
-)
-
-// foundNone reports whether claimAnyNewBlock has claimed no block because all that it tried have a record, or because the quota is
-// used up.
-func foundNone(err error) bool {
-	return errors.Is(err, errNoNewBlock) || errors.Is(err, errQuotaExceeded)
-}
+// undoTimeout is how long a claim may take to delete a record that it must not keep.
+const undoTimeout = 5 * time.Second
 
 // Request is what the agent is asked to claim for one ADD, after the ledger's Allocate has returned an *ipam.AskAgentError.
 type Request struct {
@@ -58,10 +34,13 @@ type Request struct {
 // or the one that is reserved for the owner, or a free one. Errors are *ClusterExhaustedError, *ipam.AddressInUseError,
 // *ipam.FieldError, and *RetryError for temporary failures.
 func (m *Manager) Claim(ctx context.Context, req Request) error {
-	if err := m.lock(ctx); err != nil {
-		return err
+	turn := m.needsTurn(m.pool(req.Pool), req)
+	if turn {
+		if err := m.lock(ctx); err != nil {
+			return err
+		}
+		defer m.unlock()
 	}
-	defer m.unlock()
 	p, ok := m.Pools()[req.Pool]
 	switch {
 	case !ok:
@@ -86,22 +65,22 @@ func (m *Manager) Claim(ctx context.Context, req Request) error {
 		if a.IsValid() {
 			err = m.claimAddress(ctx, p, a, req.Owner)
 		} else {
-			err = m.claimAny(ctx, p, i, req.Owner, req.Fallback)
+			err = m.claimAny(ctx, p, i, req.Owner, req.Fallback, turn)
 		}
 		switch {
 		case isUnavailable(err), err != nil && ctx.Err() != nil:
 			return &RetryError{err}
-		case errors.Is(err, errQuotaExceeded):
-			records, err := m.list(ctx, datastore.Selector{Pool: p.UID})
-			if err != nil {
-				return &RetryError{err}
-			}
-			return m.askForUnused(ctx, p, p.RangeSets[i], records, true)
 		case err != nil:
 			return err
 		}
 	}
 	return nil
+}
+
+// needsTurn reports whether a claim has to wait for the lock. It does not if any single address will do: then it only takes
+// a block that this node does not hold, and each ADD needs its own. One block of several addresses is enough for all that wait.
+func (m *Manager) needsTurn(p Pool, req Request) bool {
+	return len(req.Addresses) > 0 || !p.hasSingleAddresses() || p.IsSticky(req.Owner) || req.Owner != "" && !m.isAdopted(p.UID)
 }
 
 // claimAddress claims the block of an address that was explicitly requested.
@@ -124,7 +103,7 @@ func (m *Manager) claimAddress(ctx context.Context, p Pool, a netip.Addr, owner 
 		return &ipam.AddressInUseError{Addr: a, Reason: fmt.Sprintf("reserved for %s; to free it: underlayctl address release %s", r.Owner, a)}
 	}
 	if r.Revision == 0 {
-		err = m.claimNewBlock(ctx, p, m.spec(p, cidr, owner), true)
+		err = m.claimRequestedBlock(ctx, p, a, owner)
 	} else {
 		err = m.claimBlock(ctx, ipam.BlockOnNode{}, r, m.spec(p, cidr, owner))
 	}
@@ -163,13 +142,10 @@ func (m *Manager) askOtherNode(ctx context.Context, a netip.Addr, r datastore.Bl
 //  2. the block that the datastore has for the owner. It looks for one only in a sticky pool with blocks of one address, or until a
 //     Sync has adopted all blocks of this node
 //  3. any other free address in the ledger
-//  4. a random block without a record
-//  5. any block without a record
-//  6. of the claimable blocks reserved for others, the one reserved longest ago
-//  7. if fallback is set, the ledger's fallback address, without a claim (see Request.Fallback). In a range set larger than
-//     maxFallbackList, 5 and 6 are then skipped
-//  8. an unused address of another node, as soon as that node has released it
-func (m *Manager) claimAny(ctx context.Context, p Pool, i int, owner string, fallback bool) error {
+//  4. a block that this node does not hold; see claimFree
+//
+// turn: the caller holds the lock.
+func (m *Manager) claimAny(ctx context.Context, p Pool, i int, owner string, fallback, turn bool) error {
 	ledgerBlocks, usage, err := m.readLedger(ctx, p)
 	if err != nil {
 		return err
@@ -184,7 +160,7 @@ func (m *Manager) claimAny(ctx context.Context, p Pool, i int, owner string, fal
 		}
 	}
 	sticky := p.IsSticky(owner) && p.BlockOf(set[0].First).IsSingleIP()
-	mayHaveBlock := sticky || owner != "" && !m.adopted[p.UID]
+	mayHaveBlock := turn && (sticky || owner != "" && !m.isAdopted(p.UID))
 	if free > 0 && !mayHaveBlock {
 		return nil // 3
 	}
@@ -196,68 +172,7 @@ func (m *Manager) claimAny(ctx context.Context, p Pool, i int, owner string, fal
 			return m.assignSpare(ctx, p, set, owner, ledgerBlocks) // 3
 		}
 	}
-	// Return the first result that is neither "no new block" nor a lost race.
-	taken := make(map[netip.Prefix]bool)
-	claimErr := m.claimAnyNewBlock(ctx, p, set, owner, taken, randomTries)
-	if !foundNone(claimErr) {
-		return claimErr // 4
-	}
-	if fallback && set.Size() > maxFallbackList {
-		return nil // 7
-	}
-	records, err := m.list(ctx, datastore.Selector{Pool: p.UID})
-	if err != nil {
-		return err
-	}
-	var reserved []datastore.Block
-	for _, r := range records {
-		taken[r.CIDR] = true
-		if set.CountIn(r.CIDR) > 0 && m.claimable(p, r) {
-			reserved = append(reserved, r)
-		}
-	}
-	if errors.Is(claimErr, errNoNewBlock) {
-		if claimErr = m.claimAnyNewBlock(ctx, p, set, owner, taken, math.MaxInt); !foundNone(claimErr) {
-			return claimErr // 5
-		}
-	}
-	slices.SortFunc(reserved, func(a, b datastore.Block) int { return a.ReservedAt.Compare(b.ReservedAt) })
-	for _, r := range reserved {
-		if err := m.claimBlock(ctx, ipam.BlockOnNode{}, r, m.spec(p, r.CIDR, owner)); !lostRace(err) {
-			return err // 6
-		}
-	}
-	if fallback {
-		return nil // 7
-	}
-	return m.askForUnused(ctx, p, set, records, errors.Is(claimErr, errQuotaExceeded))
-}
-
-// askForUnused asks another node to release an unused block of the range set; if the quota is exceeded, one of any range set. In a
-// routed pool it asks the next node only after askInterval, since a block is enough for many ADDs. It always returns an error: a *RetryError
-// while a node is being asked, so that the agent tries again; else a *ClusterExhaustedError.
-func (m *Manager) askForUnused(ctx context.Context, p Pool, set ipam.RangeSet, records []datastore.Block, overQuota bool) error {
-	const askInterval = 2 * time.Second
-	exhausted, asked, recently, next := newClusterExhaustedError(p, set, records), false, false, datastore.Block{}
-	for _, r := range records {
-		unused := !r.InUse && r.Node != "" && r.Node != m.Node && (overQuota || set.CountIn(r.CIDR) > 0)
-		if !unused || p.Sticky == ipam.StickyRequired && p.IsSticky(r.Owner) {
-			continue
-		}
-		if r.ReleaseRequestedAt.IsZero() {
-			next = r
-		}
-		asked = asked || !elapsed(m.Now(), r.ReleaseRequestedAt, minClaimTime) // after minClaimTime, no answer will come: the node's agent is not running
-		recently = recently || !elapsed(m.Now(), r.ReleaseRequestedAt, askInterval)
-	}
-	if next.Revision != 0 && !(recently && p.Routed) {
-		_, err := m.requestRelease(ctx, next)
-		return &RetryError{errors.Join(exhausted, err)}
-	}
-	if asked {
-		return &RetryError{exhausted}
-	}
-	return exhausted
+	return m.claimFree(ctx, p, set, owner, fallback) // 4
 }
 
 // claimReserved claims the owner's block: one that is reserved for the owner, or one whose record names this node but which the ledger
@@ -325,43 +240,6 @@ func (m *Manager) claimable(p Pool, r datastore.Block) bool {
 	return r.Node == "" && (p.Sticky != ipam.StickyRequired || elapsed(m.Now(), r.ReservedAt, p.StickyFor))
 }
 
-// claimAnyNewBlock claims a block without a record, in at most maxTries attempts. It skips the blocks in taken, and adds those that
-// have a record.
-func (m *Manager) claimAnyNewBlock(ctx context.Context, p Pool, set ipam.RangeSet, owner string, taken map[netip.Prefix]bool, maxTries int) error {
-	for range maxTries {
-		a, _, ok := set.Next(m.randomStart(set), func(a netip.Addr) (netip.Addr, bool) {
-			return netipx.PrefixLastIP(p.BlockOf(a)), taken[p.BlockOf(a)]
-		})
-		if !ok {
-			break
-		}
-		if err := m.claimNewBlock(ctx, p, m.spec(p, p.BlockOf(a), owner), false); !lostRace(err) {
-			return err
-		}
-		taken[p.BlockOf(a)] = true
-	}
-	return errNoNewBlock
-}
-
-// randomStart returns a random address of a range set, so that nodes that claim at the same time rarely choose the same
-// block.
-func (m *Manager) randomStart(set ipam.RangeSet) netip.Addr {
-	n := m.random(set.Size())
-	for _, r := range set {
-		size := ipam.RangeSet{r}.Size()
-		if n >= size {
-			n -= size
-			continue
-		}
-		b := r.First.As16()
-		low, carry := bits.Add64(binary.BigEndian.Uint64(b[8:]), n, 0)
-		binary.BigEndian.PutUint64(b[8:], low)
-		binary.BigEndian.PutUint64(b[:8], binary.BigEndian.Uint64(b[:8])+carry)
-		return netip.AddrFrom16(b).Unmap()
-	}
-	return netip.Addr{}
-}
-
 // lostRace reports whether another node has created, changed or deleted the record meanwhile.
 func lostRace(err error) bool {
 	return errors.Is(err, datastore.ErrExists) || errors.Is(err, datastore.ErrConflict) || errors.Is(err, datastore.ErrNotFound)
@@ -370,6 +248,7 @@ func lostRace(err error) bool {
 // claimNewBlock claims a block without a record. It deletes the record again if the pool is over its quota. With sticky "required", it also
 // does so if another node has just created a block for the same owner, unless the address was requested.
 func (m *Manager) claimNewBlock(ctx context.Context, p Pool, want datastore.BlockSpec, requested bool) error {
+	defer m.claims.begin(want.CIDR)()
 	r, err := m.Datastore.CreateBlock(ctx, want)
 	if err != nil {
 		return err
@@ -389,19 +268,15 @@ func (m *Manager) claimNewBlock(ctx context.Context, p Pool, want datastore.Bloc
 // checkCreated returns errQuotaExceeded if a new block exceeds the quota of its pool, and a *RetryError if unique is set and another node has
 // an older block of the same owner.
 func (m *Manager) checkCreated(ctx context.Context, p Pool, created datastore.Block, unique bool) error {
-	selector := datastore.Selector{Pool: p.UID}
-	if p.Quota == 0 {
-		selector.Owner = created.Owner
+	if err := m.checkQuota(ctx, p, created); err != nil || !unique {
+		return err
 	}
-	records, err := m.list(ctx, selector)
+	records, err := m.list(ctx, datastore.Selector{Pool: p.UID, Owner: created.Owner})
 	if err != nil {
 		return err
 	}
-	if datastore.OverQuota(p.Quota, created, records) {
-		return errQuotaExceeded
-	}
 	for _, r := range records {
-		if unique && r.Owner == created.Owner && r.Node != m.Node && datastore.CompareAge(r, created) <= 0 && p.inSameSet(r.CIDR, created.CIDR) {
+		if r.Node != m.Node && datastore.CompareAge(r, created) <= 0 && p.inSameSet(r.CIDR, created.CIDR) {
 			return &RetryError{fmt.Errorf("another node has claimed address %s for %s at the same time", r.CIDR.Addr(), r.Owner)}
 		}
 	}
@@ -456,18 +331,19 @@ type ClusterExhaustedError struct {
 	OtherRanges bool
 }
 
-func newClusterExhaustedError(p Pool, set ipam.RangeSet, records []datastore.Block) *ClusterExhaustedError {
+// newClusterExhaustedError counts the blocks of a pool. nodes has the node of each, "" for a reserved one.
+func newClusterExhaustedError(p Pool, set ipam.RangeSet, nodes iter.Seq2[netip.Prefix, datastore.NodeID]) *ClusterExhaustedError {
 	e := &ClusterExhaustedError{Pool: p.Name, Ranges: set.String(), Usable: set.Size(), Quota: p.Quota, OtherRanges: len(p.OtherRanges) > 0}
-	held := make(map[datastore.NodeID]uint64)
-	for _, r := range records {
-		n := set.CountIn(r.CIDR)
-		if r.Node == "" {
+	held, countIn := make(map[datastore.NodeID]uint64), set.Counter()
+	for cidr, node := range nodes {
+		n := countIn(cidr)
+		if node == "" {
 			e.Reserved += n
 			continue
 		}
 		e.InBlocks += n
-		if held[r.Node] += n; held[r.Node] > e.LargestNodeCount {
-			e.LargestNode, e.LargestNodeCount = r.Node, held[r.Node]
+		if held[node] += n; held[node] > e.LargestNodeCount {
+			e.LargestNode, e.LargestNodeCount = node, held[node]
 		}
 	}
 	return e

@@ -249,7 +249,7 @@ func TestClaimCanceled(t *testing.T) {
 		t.Errorf("%d records are left", n)
 	}
 	n.mu <- struct{}{}
-	wantError(t, n.Claim(ctx, Request{Pool: uid}), ipam.CodeTryAgainLater, "in progress")
+	wantError(t, n.Claim(ctx, Request{Pool: uid, Addresses: addrs("10.5.0.9")}), ipam.CodeTryAgainLater, "in progress")
 }
 
 // TestClaimUnanswered: if a claim was made and the response lost, the next one takes the same block. Otherwise the owner would have two.
@@ -462,9 +462,11 @@ func TestSpares(t *testing.T) {
 	}{
 		{name: "not used here", pool: Pool{ClusterFree: 1000, Nodes: 1}, want: 0},
 		{name: "no longer used", pool: Pool{ClusterFree: 1000, Nodes: 1}, used: now.Add(-time.Hour), want: 0},
-		{name: "large pool", pool: Pool{ClusterFree: 1e6, Nodes: 100}, used: now, want: 16},
-		{name: "a share of the free ones", pool: Pool{ClusterFree: 240, Nodes: 10}, used: now, want: 3},
-		{name: "as many as used lately", pool: Pool{ClusterFree: 240, Nodes: 10}, recent: 7, used: now, want: 7},
+		{name: "large pool", pool: Pool{ClusterFree: 1e6, Nodes: 100}, used: now, want: 1},
+		{name: "a few were used lately", pool: Pool{ClusterFree: 254}, recent: 4, used: now, want: 1},
+		{name: "more were", pool: Pool{ClusterFree: 240, Nodes: 10}, recent: 7, used: now, want: 4},
+		{name: "a share of the free ones", pool: Pool{ClusterFree: 240, Nodes: 10}, recent: ipam.MaxRecent, used: now, want: 12},
+		{name: "most", pool: Pool{ClusterFree: 1e6, Nodes: 100}, recent: ipam.MaxRecent, used: now, want: ipam.MaxSpares},
 		{name: "almost full", pool: Pool{ClusterFree: 19, Nodes: 10}, recent: 7, used: now, want: 0},
 		{name: "routed", pool: Pool{Pool: ipam.Pool{Routed: true}, ClusterFree: 1e6, Nodes: 1}, recent: 50, used: now, want: 1},
 		{name: "routed, not used here", pool: Pool{Pool: ipam.Pool{Routed: true}, ClusterFree: 64, Nodes: 1}, want: 1},
@@ -661,7 +663,7 @@ func TestConflict(t *testing.T) {
 	}
 	c.nodes[1].ledger.addrs[a[0]] = use{owner: "default/b", container: 2}
 	c.sync()
-	if !slices.Equal(c.nodes[1].events, []EventType{Conflict}) {
+	if !slices.Equal(c.nodes[1].events, []EventType{Conflict, Claimed}) { // and its spare
 		t.Errorf("events %v", c.nodes[1].events)
 	}
 }
@@ -766,7 +768,18 @@ func TestOldList(t *testing.T) {
 	if _, err := n.add(1, "default/a"); err != nil {
 		t.Fatal(err)
 	}
-	c.sync() // the cache does not have the block yet
+	requests := c.recordRequests()
+	c.sync()
+	cached = c.records()[:1]
+	*requests = nil
+	if c.sync(); len(*requests) > 0 {
+		t.Errorf("a Sync does not wait for the cache: %q", *requests)
+	}
+	c.now = c.now.Add(maxCacheLag)
+	if c.sync(); !slices.Equal(*requests, []string{"List"}) {
+		t.Errorf("requests after maxCacheLag: %q", *requests)
+	}
+	cached = c.records()
 	n.ledger.release(1)
 	c.sync()
 	cached = c.records()

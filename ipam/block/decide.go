@@ -20,6 +20,8 @@ import (
 //     reserves it for its owner, by compare-and-swap.
 //   - If a record names another node, the node removes the block from its ledger. Containers keep the
 //     addresses that they have in it.
+//
+// A Hint only says which record to create or to read. So a wrong one costs a request, and never an address.
 type step int
 
 const (

@@ -24,6 +24,8 @@ type rules struct {
 	spares   bool // nodes keep a spare address for the next ADD
 	named    bool // containers ask for the address by name
 	asks     bool // claims from a full pool ask other nodes for unused addresses, which makes four times as many worlds
+	hints    bool // claims get hints, which have nothing to do with the record
+	beside   bool // the first node claims a free address beside its other operations
 	sticky   ipam.Sticky
 	removal  bool // operators remove nodes that are switched off
 	returns  bool // and nodes whose agent is stopped, which return with their ledger
@@ -50,6 +52,7 @@ const (
 	noHold                    // nodes do not detect that the datastore was restored
 	noHoldForAll              // the hold ends before all nodes have claimed again what they use
 	noTurns                   // a node runs two operations concurrently
+	noOverlapCheck            // a Sync does not leave out a block that a claim beside it is writing
 	noFileFirst               // the state file drops a block only after its record is deleted
 )
 
@@ -78,6 +81,9 @@ func (x *explorer) next(s *world, add func(t *world, fair bool, host int8, text 
 	for n := range s.hosts {
 		// Only the node itself sees changes of its ledger, so they need not be
 		// interleaved with other steps.
+		if x.beside && n == 0 {
+			continue // its other operation sees them, and may read what the other node writes meanwhile
+		}
 		if s.hosts[n].op.call.kind >= addBlock || n == 0 && s.second.call.kind >= addBlock {
 			x.nextOfHost(s, int8(n), add)
 			return
@@ -132,7 +138,7 @@ func (x *explorer) backup(s *world, add func(*world, bool, int8, string)) {
 	}
 }
 
-var callNames = [...]string{readBlock: "read", listBlocks: "list", createBlock: "create", updateBlock: "swap", deleteBlock: "delete",
+var callNames = [...]string{askHint: "hint", readBlock: "read", listBlocks: "list", createBlock: "create", updateBlock: "swap", deleteBlock: "delete",
 	addBlock: "AddBlock", stopAllocating: "StopAllocating", removeBlock: "RemoveBlock", setBlocks: "SetBlocks"}
 
 var opNames = [...]string{syncIdle: "Sync, no spares needed", syncBusy: "Sync, a spare needed", claimAny: "Claim", claimNamed: "Claim of the address",
@@ -164,10 +170,14 @@ func (x *explorer) nextOfHost(s *world, n int8, add func(*world, bool, int8, str
 		}
 	}
 	x.operate(s, n, add)
-	if x.broken == noTurns && n == 0 {
+	if (x.broken == noTurns || x.beside) && n == 0 {
 		t := *s
 		t.hosts[n].op, t.second = t.second, t.hosts[n].op
-		x.operate(&t, n, func(t *world, fair bool, n int8, text string) {
+		operate := x.operate
+		if x.beside && t.hosts[n].op.kind == noOp {
+			operate = x.startClaim
+		}
+		operate(&t, n, func(t *world, fair bool, n int8, text string) {
 			u := *t
 			u.hosts[n].op, u.second = u.second, u.hosts[n].op
 			add(&u, fair, n, "meanwhile "+text)
@@ -183,6 +193,14 @@ func (x *explorer) operate(s *world, n int8, add func(*world, bool, int8, string
 	} else {
 		x.answerCall(s, n, add)
 	}
+}
+
+// startClaim starts a claim that needs no turn.
+func (x *explorer) startClaim(s *world, n int8, add func(*world, bool, int8, string)) {
+	t := *s
+	t.hosts[n].op = operation{kind: claimAny}
+	x.run(&t, int(n))
+	add(&t, true, n, opNames[claimAny])
 }
 
 // owners returns the owners of containers: one without a name, or two in a sticky pool.
@@ -270,6 +288,7 @@ func (x *explorer) answerCall(s *world, n int8, add func(*world, bool, int8, str
 	c := s.hosts[n].op.call
 	resume := func(t *world, a answer, text string) {
 		op := &t.hosts[n].op
+		a.overlapped = op.overlapped && op.kind != claimAny && op.kind != claimNamed
 		op.answers[op.n], op.call = a, call{}
 		op.n++
 		x.run(t, int(n))
@@ -277,6 +296,12 @@ func (x *explorer) answerCall(s *world, n int8, add func(*world, bool, int8, str
 	}
 	name := callNames[c.kind]
 	switch c.kind {
+	case askHint:
+		for i, says := range [...]string{done: "free", exists: "full, but for the address", refused: "full", notFound: "none"} {
+			if t := *s; says != "" {
+				resume(&t, answer{code: code(i)}, name+": "+says)
+			}
+		}
 	case readBlock, listBlocks:
 		r := s.record
 		if c.record.node != 0 && r.node != c.record.node || c.record.owner != 0 && r.owner != c.record.owner {
@@ -543,6 +568,9 @@ func TestExplore(t *testing.T) {
 		{name: "spares", faults: 1, spares: true},
 		{name: "lists from a cache", late: 1, stale: true},
 		{name: "writes arrive twice", late: 1, faults: 1, repeats: true},
+		{name: "wrong hints", late: 1, hints: true},
+		{name: "wrong hints for spares, and about unused addresses", hints: true, spares: true, asks: true},
+		{name: "a claim beside other operations", beside: true, asks: true},
 		{name: "addresses requested by name", faults: 1, named: true},
 		{name: "sticky, preferred", sticky: ipam.StickyPreferred},
 		{name: "sticky, required", late: 1, sticky: ipam.StickyRequired},
@@ -585,6 +613,7 @@ func TestExploreFindsMistakes(t *testing.T) {
 		{name: "restored, not detected", late: 1, restore: true, broken: noHold},
 		{name: "restored, hold shorter than an outage", late: 1, restore: true, broken: noHoldForAll},
 		{name: "two operations of a node at a time", late: 1, broken: noTurns},
+		{name: "a Sync takes no notice of a claim beside it", beside: true, asks: true, broken: noOverlapCheck},
 		{name: "the file last", late: 1, faults: 1, file: true, broken: noFileFirst},
 	} {
 		t.Run(r.name, func(t *testing.T) {

@@ -9,6 +9,8 @@ import (
 	"net/netip"
 	"slices"
 	"strings"
+	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/underlay-cni/underlay/ipam"
@@ -18,9 +20,13 @@ import (
 const (
 	// resync is the maximum time between two Syncs of a pool, and retryAfter the time after an error.
 	resync, retryAfter = 2 * time.Minute, 2 * time.Second
-	// maxAdoption is how long a Sync adopts blocks before it leaves the rest to the next one. Claims wait for the lock meanwhile;
-	// with Request.Fallback, the plugin waits for two seconds at most.
+	// maxAdoption is how long a Sync adopts blocks, or writes others while a claim waits for the lock, before it leaves the rest to
+	// the next one. With Request.Fallback, the plugin waits for two seconds at most.
 	maxAdoption = 500 * time.Millisecond
+	// soon is the time to the next Sync if this one has left something out.
+	soon = time.Millisecond
+	// maxCacheLag is how long a Sync is put off until the cache shows what this node has written.
+	maxCacheLag = 2 * time.Second
 	// RecoveryTime is how long nodes make no new claims after the datastore was restored, so that each can first reclaim
 	// its blocks.
 	RecoveryTime = time.Minute
@@ -51,6 +57,8 @@ type Config struct {
 	// Cached returns the blocks of this node in all pools from a cache, which may be behind; ok is false until the cache has listed them.
 	// Cached may be nil.
 	Cached func() (all []datastore.Block, ok bool)
+	// Hints asks an Index. With an error, or if Hints is nil, a claim tries random blocks and lists the pool.
+	Hints func(context.Context, Question) (Hint, error)
 	// Node that the ledger belongs to.
 	Node datastore.NodeID
 	// Pools returns the pools of the cluster by UID, without those that are being deleted.
@@ -58,7 +66,7 @@ type Config struct {
 	// Store may be nil.
 	Store BlockStore
 	// Notify is called for logs, metrics and Kubernetes events, with the record of the block. The record of a Conflict
-	// names the other node. Notify may be nil.
+	// names the other node. Calls may overlap. Notify may be nil.
 	Notify func(EventType, datastore.BlockSpec)
 	// Now is the time; default time.Now.
 	Now func() time.Time
@@ -69,18 +77,30 @@ type Manager struct {
 	Config
 	random func(n uint64) uint64
 
-	// mu is a mutex; a context can end the wait for it. It is held during each whole operation, including its datastore requests;
-	// otherwise one operation could add a block to the ledger that another has just released.
-	mu       chan struct{}
+	// claims are the blocks that are being claimed, perhaps without the lock.
+	claims runningClaims
+	// listing has a value while listPool runs.
+	listing chan struct{}
+
+	// state protects the next four fields, which claims without the lock use.
+	state    sync.Mutex
 	ledgerID string // ID of the ledger when it was last read
 	// adopted has the pools whose blocks were read from the datastore and adopted since the last Reconnected.
 	adopted map[string]bool
-	// adoptedAt is when blocks of an earlier ledger were last adopted.
-	adoptedAt time.Time
 	// reclaiming is the first phase of a recovery: this node has not yet reclaimed all of its blocks.
 	reclaiming bool
 	// recoveringUntil is the end of RecoveryTime.
 	recoveringUntil time.Time
+
+	// mu is the lock: a mutex whose wait a context can end. It is held during each whole operation, including its datastore
+	// requests; otherwise one operation could add a block to the ledger that another has just released. The exception is the claim
+	// of any single address, for an ADD or as a spare: see runningClaims. mu protects the fields below.
+	mu      chan struct{}
+	waiting atomic.Int32 // for mu
+	// adoptedAt is when blocks of an earlier ledger were last adopted.
+	adoptedAt time.Time
+	// behindSince is since when the cache has differed from the ledger, by pool.
+	behindSince map[string]time.Time
 	// askedAt is when another node last asked for a block, by pool. This node claims no spares for a while after that.
 	askedAt map[string]time.Time
 	// refused: in the last sync, the datastore did not let this node take over a block of another node that containers of this node
@@ -104,11 +124,64 @@ func New(c Config) (*Manager, error) {
 	if c.Notify == nil {
 		c.Notify = func(EventType, datastore.BlockSpec) {}
 	}
-	return &Manager{Config: c, random: rand.Uint64N, mu: make(chan struct{}, 1), adopted: make(map[string]bool), askedAt: make(map[string]time.Time)}, nil
+	return &Manager{Config: c, random: rand.Uint64N, mu: make(chan struct{}, 1), listing: make(chan struct{}, 1),
+		adopted: make(map[string]bool), askedAt: make(map[string]time.Time), behindSince: make(map[string]time.Time)}, nil
+}
+
+// runningClaims lets claims run beside a Sync and each other, so that an ADD waits for no write but its own.
+//
+// Such a claim writes a record that names this node, and then adds the block to the ledger. A Sync that reads the record in between
+// would take it for that of a lost response, and might delete it. So a Sync leaves out each block whose claim has run at any time
+// since the Sync began. A claim that begins after the Sync has decided succeeds only if the record is no longer the one that the
+// Sync has read, whose compare-and-swap then fails.
+type runningClaims struct {
+	mu      sync.Mutex
+	running []netip.Prefix
+	// sinceSync has the claims that have run since the Sync began; nil while none runs.
+	sinceSync map[netip.Prefix]bool
+}
+
+// begin notes a claim until end is called.
+func (c *runningClaims) begin(cidr netip.Prefix) (end func()) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.running = append(c.running, cidr); c.sinceSync != nil {
+		c.sinceSync[cidr] = true
+	}
+	return func() {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		i := slices.Index(c.running, cidr)
+		c.running = slices.Delete(c.running, i, i+1)
+	}
+}
+
+// beginSync notes a Sync until end is called.
+func (c *runningClaims) beginSync() (end func()) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.sinceSync = make(map[netip.Prefix]bool)
+	for _, cidr := range c.running {
+		c.sinceSync[cidr] = true
+	}
+	return func() {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		c.sinceSync = nil
+	}
+}
+
+// overlapsSync reports whether a claim of a block has run since the Sync began.
+func (c *runningClaims) overlapsSync(cidr netip.Prefix) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.sinceSync[cidr]
 }
 
 // lock waits for mu until ctx ends.
 func (m *Manager) lock(ctx context.Context) error {
+	m.waiting.Add(1)
+	defer m.waiting.Add(-1)
 	select {
 	case m.mu <- struct{}{}:
 		return nil
@@ -120,19 +193,43 @@ func (m *Manager) lock(ctx context.Context) error {
 func (m *Manager) unlock() { <-m.mu }
 
 // Sync reconciles the ledger with the datastore's records of a pool, and claims or releases spare blocks.
-// It returns the time until the next call. Call it earlier if the ledger or a record of this node changes.
+// It returns the time until the next call, which is 0 if it has not looked at all blocks.
+// Call it earlier if the ledger or a record of this node changes.
 // After an error it continues with the next block, unless the datastore is unavailable.
 func (m *Manager) Sync(ctx context.Context, poolUID string) (time.Duration, error) {
 	if err := m.lock(ctx); err != nil {
 		return retryAfter, err
 	}
-	defer m.unlock()
-	return m.sync(ctx, poolUID)
+	unlock := sync.OnceFunc(m.unlock)
+	defer unlock()
+	next, err := m.sync(ctx, poolUID)
+	p := m.pool(poolUID)
+	if wait := p.NoClaimsBefore.Sub(m.Now()); wait > 0 {
+		return min(next, wait), err
+	}
+	if err != nil || next == 0 || m.recovering() || m.leaving || !elapsed(m.Now(), m.askedAt[p.UID], minClaimTime) {
+		return next, err
+	}
+	if p.hasSingleAddresses() { // see needsTurn
+		unlock()
+	}
+	switch more, err := m.claimSpares(ctx, p); {
+	case err != nil:
+		return retryAfter, err
+	case more:
+		return soon, nil
+	}
+	return next, nil
 }
 
+// sync is Sync without spares. It returns 0 if it has stopped early.
 func (m *Manager) sync(ctx context.Context, poolUID string) (time.Duration, error) {
+	defer m.claims.beginSync()()
 	p, recovering := m.pool(poolUID), m.recovering()
 	list, err := m.listOwn(ctx, p, recovering)
+	if errors.Is(err, errCacheBehind) {
+		return 0, nil
+	}
 	if err != nil {
 		return retryAfter, err
 	}
@@ -159,32 +256,45 @@ func (m *Manager) sync(ctx context.Context, poolUID string) (time.Duration, erro
 			ledgerBlocks = append(ledgerBlocks, ipam.BlockOnNode{CIDR: r.CIDR})
 		}
 	}
-	m.refused, m.adopted[p.UID] = false, false
+	m.refused = false
 	var errs error
 	began := m.Now()
 	for _, l := range ledgerBlocks {
 		err := m.reconcile(ctx, p, l, records[l.CIDR], surplus[l.CIDR], recovering, saved)
+		if errors.Is(err, errBeingClaimed) {
+			next = soon
+			continue
+		}
 		if err != nil {
 			errs = errors.Join(errs, fmt.Errorf("block %s of pool %q: %w", l.CIDR, p.Name, err))
 		}
 		if isUnavailable(err) {
 			break
 		}
-		// Stop after maxAdoption, but not before a block was adopted, so that each Sync makes progress.
-		if adopted := err == nil && !l.Claimed && records[l.CIDR].Revision != 0; adopted && !recovering && elapsed(m.Now(), began, maxAdoption) {
+		// Stop after maxAdoption, but not before a block was written, so that each Sync makes progress.
+		adopted := err == nil && !l.Claimed && records[l.CIDR].Revision != 0
+		if !recovering && elapsed(m.Now(), began, maxAdoption) && (adopted || err == nil && !m.leaving && m.waiting.Load() > 0) {
+			m.setAdopted(p.UID, m.isAdopted(p.UID) && !adopted && errs == nil)
 			return 0, errs
 		}
 	}
-	m.adopted[p.UID] = errs == nil && !recovering
-	if wait := p.NoClaimsBefore.Sub(m.Now()); wait > 0 {
-		next = min(next, wait)
-	} else if errs == nil && !recovering && !m.leaving && elapsed(m.Now(), m.askedAt[p.UID], minClaimTime) {
-		errs = m.claimSpares(ctx, p)
-	}
+	m.setAdopted(p.UID, errs == nil && !recovering)
 	if errs != nil || m.refused {
 		return retryAfter, errs
 	}
 	return next, nil
+}
+
+func (m *Manager) isAdopted(poolUID string) bool {
+	m.state.Lock()
+	defer m.state.Unlock()
+	return m.adopted[poolUID]
+}
+
+func (m *Manager) setAdopted(poolUID string, adopted bool) {
+	m.state.Lock()
+	defer m.state.Unlock()
+	m.adopted[poolUID] = adopted
 }
 
 // Leave releases, in each flat pool, the blocks that no container uses, including those in cooldown. Call it when the node shuts down:
@@ -212,6 +322,13 @@ func (m *Manager) pool(uid string) Pool {
 	return p
 }
 
+var (
+	// errCacheBehind: the cache will soon show what this node has written.
+	errCacheBehind = errors.New("the cache is behind")
+	// errBeingClaimed: see runningClaims.
+	errBeingClaimed = errors.New("a claim of this node is writing the block")
+)
+
 // listOwn returns the records of this node's blocks of a pool. If the cache has the same blocks and revisions as the ledger, it
 // returns the cached records. That avoids a list request, for which the Kubernetes API server has to read the blocks of all nodes. The
 // cache may lack changes by other nodes, which is safe because each write is a compare-and-swap. In two cases that does not suffice,
@@ -221,8 +338,10 @@ func (m *Manager) pool(uid string) Pool {
 //     in another.
 //   - Until the first complete Sync after a connection, or during a recovery, the cache may have the records from before the datastore
 //     was restored.
+//
+// If the cache differs from the ledger, listOwn returns errCacheBehind for maxCacheLag, unless another node waits for a block.
 func (m *Manager) listOwn(ctx context.Context, p Pool, recovering bool) ([]datastore.Block, error) {
-	if cached, ok := m.Cached(); ok && !recovering && m.adopted[p.UID] && p.Sticky == ipam.StickyOff {
+	if cached, ok := m.Cached(); ok && !recovering && m.isAdopted(p.UID) && p.Sticky == ipam.StickyOff {
 		ledgerBlocks, _, err := m.readLedger(ctx, p)
 		if err != nil {
 			return nil, err
@@ -231,9 +350,17 @@ func (m *Manager) listOwn(ctx context.Context, p Pool, recovering bool) ([]datas
 		cached = slices.DeleteFunc(slices.Clone(cached), func(r datastore.Block) bool { return r.Pool != p.UID })
 		slices.SortFunc(cached, func(a, b datastore.Block) int { return a.CIDR.Compare(b.CIDR) })
 		if slices.EqualFunc(ledgerBlocks, cached, func(l ipam.BlockOnNode, r datastore.Block) bool { return l.CIDR == r.CIDR && l.Revision == r.Revision }) {
+			delete(m.behindSince, p.UID)
 			return cached, nil
 		}
+		if m.behindSince[p.UID].IsZero() {
+			m.behindSince[p.UID] = m.Now()
+		}
+		if !m.leaving && !slices.ContainsFunc(cached, releaseRequested) && !elapsed(m.Now(), m.behindSince[p.UID], maxCacheLag) {
+			return nil, errCacheBehind
+		}
 	}
+	delete(m.behindSince, p.UID)
 	return m.list(ctx, datastore.Selector{Pool: p.UID, Node: m.Node})
 }
 
@@ -244,6 +371,8 @@ func (m *Manager) Reconnected(ctx context.Context) error {
 		return err
 	}
 	defer m.unlock()
+	m.state.Lock()
+	defer m.state.Unlock()
 	clear(m.adopted)
 	return nil
 }
@@ -280,7 +409,10 @@ func (m *Manager) readLedger(ctx context.Context, p Pool) ([]ipam.BlockOnNode, i
 	if err != nil {
 		return nil, ipam.Usage{}, err
 	}
-	if m.ledgerID = l.LedgerID; len(l.Usage.Unused) < len(p.RangeSets) {
+	m.state.Lock()
+	m.ledgerID = l.LedgerID
+	m.state.Unlock()
+	if len(l.Usage.Unused) < len(p.RangeSets) {
 		err = &RetryError{fmt.Errorf("the ledger does not know pool %q yet", p.Name)}
 	}
 	return l.Blocks, l.Usage, err
@@ -315,6 +447,9 @@ func (m *Manager) reconcile(ctx context.Context, p Pool, l ipam.BlockOnNode, r d
 			return err
 		}
 	}
+	if m.claims.overlapsSync(l.CIDR) {
+		return errBeingClaimed
+	}
 	want := m.spec(p, l.CIDR, l.Owner)
 	want.InUse, want.MAC = l.InUse > 0, l.MAC
 	if l.InUse == 0 && l.Owner == "" {
@@ -324,7 +459,7 @@ func (m *Manager) reconcile(ctx context.Context, p Pool, l ipam.BlockOnNode, r d
 	case stepClaim:
 		switch {
 		case r.Node != m.Node:
-		case r.Ledger != m.ledgerID:
+		case r.Ledger != want.Ledger:
 			m.adoptedAt = m.Now()
 		case !l.Claimed && l.InUse == 0: // the response to the claim of this node was lost
 			if another, err := m.hasAnotherBlock(ctx, p, r); err != nil {
@@ -372,6 +507,8 @@ func (m *Manager) conflict(ctx context.Context, p Pool, l ipam.BlockOnNode, r da
 
 // spec returns the specification of a block that this node holds.
 func (m *Manager) spec(p Pool, cidr netip.Prefix, owner string) datastore.BlockSpec {
+	m.state.Lock()
+	defer m.state.Unlock()
 	s := datastore.BlockSpec{Pool: p.UID, PoolName: p.Name, CIDR: cidr, Node: m.Node, Ledger: m.ledgerID}
 	if cidr.IsSingleIP() {
 		s.Owner = owner
@@ -451,17 +588,25 @@ func (m *Manager) Recover(ctx context.Context) error {
 		return err
 	}
 	defer m.unlock()
+	m.state.Lock()
 	m.reclaiming = true
+	m.state.Unlock()
 	var errs error
 	for _, poolUID := range slices.Sorted(maps.Keys(m.Pools())) {
 		_, err := m.sync(ctx, poolUID)
 		errs = errors.Join(errs, err)
 	}
 	if errs == nil {
+		m.state.Lock()
+		defer m.state.Unlock()
 		m.reclaiming, m.recoveringUntil = false, m.Now().Add(RecoveryTime)
 	}
 	return errs
 }
 
 // recovering reports whether this node makes no new claims, because the datastore was restored or the node was removed.
-func (m *Manager) recovering() bool { return m.reclaiming || m.Now().Before(m.recoveringUntil) }
+func (m *Manager) recovering() bool {
+	m.state.Lock()
+	defer m.state.Unlock()
+	return m.reclaiming || m.Now().Before(m.recoveringUntil)
+}

@@ -15,7 +15,8 @@ import (
 )
 
 // TestSimulation attaches and releases containers on a small pool, while nodes reboot,
-// ledgers are deleted and requests get lost. No two containers may have the same address.
+// ledgers are deleted and requests get lost. Every other run has hints, which are often
+// out of date. No two containers may have the same address.
 // At the end it uses the pool to its last address.
 func TestSimulation(t *testing.T) {
 	for _, pool := range []struct {
@@ -37,6 +38,9 @@ func TestSimulation(t *testing.T) {
 		t.Run(pool.name, func(t *testing.T) {
 			for seed := range uint64(20) {
 				s := &simulation{cluster: newCluster(t, 3, pool.spec, pool.subnets...), random: rand.New(rand.NewPCG(seed, 0)), running: make(map[int]*testNode)}
+				if seed%2 == 1 {
+					s.useHints(func() bool { return !s.fills && s.random.IntN(2) == 0 })
+				}
 				s.run(400)
 				if t.Failed() {
 					t.Fatalf("seed %d", seed)
@@ -51,6 +55,7 @@ type simulation struct {
 	random  *rand.Rand
 	last    int               // container
 	running map[int]*testNode // containers
+	fills   bool              // the faults are over
 }
 
 func (s *simulation) run(steps int) {
@@ -68,6 +73,7 @@ func (s *simulation) run(steps int) {
 	for len(s.db.InTransit()) > 0 {
 		s.db.Deliver(0) // the sender has given up
 	}
+	s.fills = true
 	s.fill()
 }
 

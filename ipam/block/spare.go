@@ -3,7 +3,6 @@ package block
 import (
 	"context"
 	"errors"
-	"math"
 	"net/netip"
 	"slices"
 	"time"
@@ -21,6 +20,8 @@ const (
 	// it; idleTime has the exceptions. It is also how long askForUnused waits for another node to release a block, and how long a node
 	// claims no spares after it was asked to release one.
 	minClaimTime = 10 * time.Second
+	// maxSpareTime is how long a Sync claims spares before it leaves the rest to the next one, which first records what has changed.
+	maxSpareTime = 500 * time.Millisecond
 )
 
 // Pool is a cluster pool with its quota and the usage from its status.
@@ -40,6 +41,11 @@ type Pool struct {
 // setOf returns the index of the range set that a block belongs to; -1 if it is in none any more.
 func (p Pool) setOf(cidr netip.Prefix) int {
 	return slices.IndexFunc(p.RangeSets, func(s ipam.RangeSet) bool { return s.CountIn(cidr) > 0 })
+}
+
+// hasSingleAddresses reports whether each block has one address.
+func (p Pool) hasSingleAddresses() bool {
+	return !slices.ContainsFunc(p.RangeSets, func(s ipam.RangeSet) bool { return !p.BlockOf(s[0].First).IsSingleIP() })
 }
 
 // spares returns the number of free addresses that this node has, for each range set. In a flat pool, those in cooldown do not
@@ -62,8 +68,8 @@ func (p Pool) inSameSet(a, b netip.Prefix) bool {
 	return slices.ContainsFunc(p.RangeSets, func(s ipam.RangeSet) bool { return s.CountIn(a) > 0 && s.CountIn(b) > 0 })
 }
 
-// WantedSpares returns how many free addresses per range set this node keeps. In a flat pool the number follows the
-// recent allocations of the node, and shrinks as the pool fills, so that any node can get the last addresses. It is
+// WantedSpares returns how many free addresses per range set this node keeps. In a flat pool the number starts at one,
+// grows with the recent allocations of the node, and shrinks as the pool fills, so that any node can get the last addresses. It is
 // 0 until the leader has written the status of the pool: first, nodes claim the addresses that their containers
 // used before the pool existed.
 //
@@ -76,47 +82,55 @@ func (p Pool) WantedSpares(now time.Time, u ipam.Usage) int {
 	case u.LastUsed.IsZero() || elapsed(now, u.LastUsed, maxIdleTime):
 		return 0
 	default:
-		// As many as the recent allocations, but at most half of this node's share of the free addresses, and at
-		// least an eighth of it.
-		share := p.ClusterFree / nodes
-		return int(min(max(min(uint64(u.Recent), share/2), share/8), ipam.MaxSpares))
+		// One more for each allocation after the fourth, so that an ADD causes the claim of two spares at most; but no more than half
+		// of this node's share of the free addresses.
+		grown := max(1, u.Recent-(ipam.MaxRecent-ipam.MaxSpares))
+		return int(min(uint64(grown), p.ClusterFree/nodes/2))
 	}
 }
 
-// claimSpares claims blocks until the ledger has enough free addresses. In a flat pool, it tries a few random blocks. If they all
-// have a record, the next Sync continues.
-func (m *Manager) claimSpares(ctx context.Context, p Pool) error {
-	for i, set := range p.RangeSets {
-		for {
-			ledgerBlocks, u, err := m.readLedger(ctx, p)
+// claimSpares claims blocks until the ledger has enough free addresses, or none is found. more: it has stopped after maxSpareTime.
+func (m *Manager) claimSpares(ctx context.Context, p Pool) (more bool, err error) {
+	began := m.Now()
+	// The range sets take turns: an ADD needs an address of each.
+	for open := slices.Clone(p.RangeSets); slices.ContainsFunc(open, func(s ipam.RangeSet) bool { return s != nil }); {
+		if elapsed(m.Now(), began, maxSpareTime) {
+			return true, nil
+		}
+		for i, set := range open {
+			if set == nil {
+				continue
+			}
+			claimed, err := m.claimSpare(ctx, p, i)
 			if err != nil {
-				return err
+				return false, err
 			}
-			if p.spares(u, ledgerBlocks)[i] >= p.WantedSpares(m.Now(), u) {
-				break
-			}
-			taken := make(map[netip.Prefix]bool)
-			err = m.claimAnyNewBlock(ctx, p, set, "", taken, randomTries)
-			if p.Routed && errors.Is(err, errNoNewBlock) {
-				// A routed pool may have hardly more blocks than nodes, so random tries can miss the free ones. List all records.
-				records, err2 := m.list(ctx, datastore.Selector{Pool: p.UID})
-				if err2 != nil {
-					return err2
-				}
-				for _, r := range records {
-					taken[r.CIDR] = true
-				}
-				err = m.claimAnyNewBlock(ctx, p, set, "", taken, math.MaxInt)
-			}
-			if foundNone(err) {
-				break
-			}
-			if err != nil {
-				return err
+			if !claimed {
+				open[i] = nil
 			}
 		}
 	}
-	return nil
+	return false, nil
+}
+
+// claimSpare claims a block of range set i if the ledger has too few free addresses. Without hints, it tries a few random blocks
+// of a flat pool. A routed pool may have hardly more blocks than nodes, so that random tries miss the free ones: it is listed then.
+func (m *Manager) claimSpare(ctx context.Context, p Pool, i int) (claimed bool, err error) {
+	ledgerBlocks, u, err := m.readLedger(ctx, p)
+	if err != nil {
+		return false, err
+	}
+	have := p.spares(u, ledgerBlocks)[i]
+	if have >= p.WantedSpares(m.Now(), u) {
+		return false, nil
+	}
+	if _, err = m.claimHinted(ctx, p, p.RangeSets[i], "", Question{Spare: max(have, 0) + 1}); errors.Is(err, errNoHint) {
+		_, err = m.claimUnhinted(ctx, p, p.RangeSets[i], "", p.Routed)
+	}
+	if foundNone(err) || errors.Is(err, errNotNow) {
+		return false, nil
+	}
+	return err == nil, err
 }
 
 // findSurplus returns the blocks that this node does not need, and the time until it should be called again.

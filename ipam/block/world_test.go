@@ -75,11 +75,13 @@ const (
 // again from the beginning: earlier responses are replayed, and the next call ends the
 // run.
 type operation struct {
-	kind    opKind
-	owner   int8
-	call    call // waits for its response
-	n       int8
-	answers [10]answer
+	kind  opKind
+	owner int8
+	call  call // waits for its response
+	// claiming: it is among the runningClaims. overlapped: so has the other operation of its node been, since this one began.
+	claiming, overlapped bool
+	n                    int8
+	answers              [10]answer
 }
 
 type opKind int8
@@ -105,6 +107,7 @@ type callKind int8
 
 const (
 	noCall callKind = iota
+	askHint
 	readBlock
 	listBlocks
 	createBlock
@@ -125,6 +128,8 @@ type answer struct {
 	ledger int8
 	block  ledgerBlock
 	live   int8
+	// overlapped is that of the operation at this moment
+	overlapped bool
 }
 
 type code int8
@@ -174,6 +179,9 @@ func newRunner(r *rules) *runner {
 	if r.file {
 		c.Store = x
 	}
+	if r.hints {
+		c.Hints = x.hint
+	}
 	if r.stale {
 		c.Cached = func() ([]datastore.Block, bool) {
 			if b := x.do(call{kind: readLedger}).record.unpack(); b.Node == x.m.Node {
@@ -200,6 +208,7 @@ func (x *runner) run(w *world, me int) {
 	m, other := x.m, testNodes[2-me]
 	m.Node = testNodes[me+1]
 	m.adoptedAt, m.recoveringUntil = time.Time{}, time.Time{}
+	m.adopted[testPool], m.behindSince[testPool] = x.stale, testTime.Add(-time.Hour)
 	m.reclaiming = h.memory.hold == mustRecover
 	if h.memory.hold == holds {
 		m.recoveringUntil = testTime.Add(time.Second)
@@ -252,7 +261,10 @@ func (x *runner) do(c call) answer {
 	}
 	if x.at == op.n {
 		if c.kind != readLedger {
-			op.call = c
+			op.call, op.claiming = c, len(x.m.claims.running) > 0
+			if x.me == 0 && x.w.second.kind != noOp {
+				op.overlapped, x.w.second.overlapped = op.overlapped || x.w.second.claiming, x.w.second.overlapped || op.claiming
+			}
 			panic(yield{})
 		}
 		h := x.w.hosts[x.me]
@@ -264,10 +276,27 @@ func (x *runner) do(c call) answer {
 	}
 	a := op.answers[x.at]
 	x.at++
+	if a.overlapped && x.broken != noOverlapCheck {
+		x.m.claims.begin(testCIDR)()
+	}
 	if x.read = c.kind == readLedger; x.read {
 		x.seen = a
 	}
 	return a
+}
+
+// hint gives any answer, whatever the record is; see explorer.answerCall.
+func (x *runner) hint(context.Context, Question) (Hint, error) {
+	switch a := x.do(call{kind: askHint}); a.code {
+	case done:
+		return Hint{Free: testCIDR.Addr()}, nil
+	case exists:
+		return Hint{Shortage: &Shortage{Candidates: []netip.Addr{testCIDR.Addr()}}}, nil
+	case refused:
+		return Hint{Shortage: &Shortage{}}, nil
+	default:
+		return Hint{}, codes[a.code]
+	}
 }
 
 func (x *runner) PoolOnNode(context.Context, string) (ipam.PoolOnNode, error) {

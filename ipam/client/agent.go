@@ -76,11 +76,12 @@ type Claim struct {
 	Fallback bool `json:"fallback,omitempty"`
 }
 
-// Count asks how many addresses of a cluster pool the pods of a namespace use on other nodes.
+// Count asks how many addresses of a cluster pool the pods of a namespace use on other nodes, before one more gets some.
 type Count struct {
 	// Pool is the name of the pool.
-	Pool      string `json:"pool"`
-	Namespace string `json:"namespace"`
+	Pool string `json:"pool"`
+	// Pod is namespace/name.
+	Pod string `json:"pod"`
 }
 
 // Choice is the cluster pool from which a Kubernetes pod gets its address in a network: that of the network, unless an annotation names

@@ -152,7 +152,7 @@ func (c *Client) allocate(ctx context.Context, req ipam.AllocateRequest) (ipam.A
 func (c *Client) usedElsewhere(ctx context.Context, req ipam.AllocateRequest) (*int, error) {
 	ctx, cancel := context.WithTimeout(ctx, readyTimeout)
 	defer cancel()
-	r, err := c.request(ctx, Request{Count: &Count{Pool: req.ClusterPool, Namespace: ipam.NamespaceOf(req.Owner)}})
+	r, err := c.request(ctx, Request{Count: &Count{Pool: req.ClusterPool, Pod: req.Owner}})
 	return &r.Count, err
 }
 

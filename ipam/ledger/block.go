@@ -276,7 +276,7 @@ func addUse(b *ipam.BlockOnNode, r ipam.AddressRecord) {
 	}
 }
 
-// usage returns the usage of a cluster pool on this node. Recent is at most ipam.MaxSpares.
+// usage returns the usage of a cluster pool on this node. Recent is at most ipam.MaxRecent.
 func (t *tx) usage(p ipam.Pool, h holdings) (out ipam.Usage, err error) {
 	u, _, err := get[poolUsage](t, bucketPoolUsage, []byte(p.UID))
 	if err != nil {
@@ -314,7 +314,7 @@ func (t *tx) usage(p ipam.Pool, h holdings) (out ipam.Usage, err error) {
 type poolUsage struct {
 	// LastUsed is when an address was allocated or released last.
 	LastUsed time.Time `json:"lastUsed"`
-	// Allocated are the times of the last allocations, at most ipam.MaxSpares.
+	// Allocated are the times of the last allocations, at most ipam.MaxRecent.
 	Allocated []time.Time `json:"allocated,omitempty"`
 }
 
@@ -327,7 +327,7 @@ func (t *tx) notePoolUse(uid string, allocated bool) error {
 	u.LastUsed = t.now
 	if allocated {
 		u.Allocated = append(u.Allocated, t.now)
-		u.Allocated = u.Allocated[max(0, len(u.Allocated)-ipam.MaxSpares):]
+		u.Allocated = u.Allocated[max(0, len(u.Allocated)-ipam.MaxRecent):]
 	}
 	return put(t, bucketPoolUsage, []byte(uid), u)
 }

@@ -442,7 +442,7 @@ func TestUsageKeepsTimes(t *testing.T) {
 		s.add(fmt.Sprint(i), ips("10.0.0.8"))
 		s.del(fmt.Sprint(i), rollback)
 	}
-	s.usage(ipam.Usage{Unused: []int{4}, Recent: ipam.MaxSpares, LastUsed: s.c.now})
+	s.usage(ipam.Usage{Unused: []int{4}, Recent: ipam.MaxRecent, LastUsed: s.c.now})
 	last := s.c.now
 	s.stopAllocating("10.0.0.8/30", true)
 	must(t, s.RemoveBlock(s.Context(), s.p.UID, netip.MustParsePrefix("10.0.0.8/30")))

@@ -181,7 +181,7 @@ func (a *agent) addClusterTasks(backend datastore.Backend) error {
 	}
 	member, err := blocks.New(blocks.Config{
 		Backend: backend, State: a.state, Lead: lead, Ledger: a.ledger, Node: a.Node, Hostname: a.Hostname, StateFile: a.StateFile(),
-		ByAddress: true, Log: a.log, Registry: a.metrics,
+		Controller: a.controller, ByAddress: true, Log: a.log, Registry: a.metrics,
 		Notify: func(e block.EventType, b datastore.BlockSpec) { a.events.Add(blockEvent(a.Node, e, b)) },
 	})
 	if err != nil {

@@ -149,6 +149,9 @@ func (c *Controller) Run(ctx context.Context, holder string, interval func() tim
 // minPause and maxPause bound the time between two syncs, in which changes are collected: blocks change with each container.
 const minPause, maxPause = 100 * time.Millisecond, time.Second
 
+// pausePerBlock makes that time longer in a large cluster, since a sync walks all blocks: 3 s with 150,000.
+const pausePerBlock = 20 * time.Microsecond
+
 // lead syncs until ctx ends.
 func (c *Controller) lead(ctx context.Context) {
 	c.conf.Log.Info("leading the cluster")
@@ -191,7 +194,7 @@ func (c *Controller) lead(ctx context.Context) {
 		select {
 		case <-ctx.Done():
 			return
-		case <-time.After(min(max(minPause, 4*time.Since(began)), maxPause)):
+		case <-time.After(max(min(max(minPause, 4*time.Since(began)), maxPause), time.Duration(t.blockCount)*pausePerBlock)):
 		}
 	}
 }

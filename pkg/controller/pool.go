@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"net/netip"
 	"slices"
 	"time"
@@ -23,6 +24,9 @@ const (
 	// deletingDelay is how long a pool stays at least after its deletion was requested: agents whose caches are older may
 	// claim blocks of it.
 	deletingDelay = 5 * time.Second
+	// excessDelay is how long a quota is exceeded before the status says so. A node without hints creates a block before it
+	// counts, and then deletes it again.
+	excessDelay = 5 * time.Second
 )
 
 // syncPools writes the status of all pools. It returns why pools are not ready, by name.
@@ -41,6 +45,12 @@ func (t *term) syncPools(ctx context.Context, c *cluster) map[string]datastore.P
 		}
 		var status v1alpha1.IPPoolStatus
 		status, problems[p.Name] = c.poolStatus(p)
+		if excess := quotaExcess(p, c.blocksOf[p.UID]); excess == "" {
+			meta.RemoveStatusCondition(&status.Conditions, v1alpha1.ConditionQuotaExceeded)
+		} else if t.hasWaited("excess "+p.UID, excessDelay) {
+			status.Conditions = with(status.Conditions, p.Meta, metav1.Condition{
+				Type: v1alpha1.ConditionQuotaExceeded, Status: metav1.ConditionTrue, Reason: v1alpha1.ConditionQuotaExceeded, Message: excess})
+		}
 		if p.Status.Usable > 0 || t.hasWaited("new "+p.UID, newPoolDelay) {
 			t.writePoolStatus(ctx, p, status)
 		}
@@ -75,6 +85,34 @@ func (c *cluster) poolStatus(p datastore.Pool) (v1alpha1.IPPoolStatus, datastore
 			enumerate(removed.inUse, len(removed.inUse))),
 	})
 	return s, problem
+}
+
+// quotaExcess says which quotas of a pool are exceeded; "" for none.
+func quotaExcess(p datastore.Pool, blocks []datastore.Block) string {
+	quota := p.Spec.Quota
+	if quota == (v1alpha1.Quota{}) {
+		return ""
+	}
+	total, byNamespace := uint64(0), make(map[string]int32)
+	for _, b := range blocks {
+		total = min(total+datastore.Size(b.CIDR), 1<<62)
+		if namespace := ipam.NamespaceOf(b.Owner); b.InUse && b.Node != "" && namespace != "" {
+			byNamespace[namespace]++
+		}
+	}
+	var over []string
+	if quota.Total > 0 && total > uint64(quota.Total) {
+		over = append(over, fmt.Sprintf("the blocks have %d addresses, and spec.quota.total is %d", total, quota.Total))
+	}
+	for _, namespace := range slices.Sorted(maps.Keys(byNamespace)) {
+		if n := byNamespace[namespace]; quota.PerNamespace > 0 && n > quota.PerNamespace {
+			over = append(over, fmt.Sprintf("namespace %q has %d addresses, and spec.quota.perNamespace is %d", namespace, n, quota.PerNamespace))
+		}
+	}
+	if over == nil {
+		return ""
+	}
+	return enumerate(over, len(over)) + "; containers keep their addresses: delete some, or raise the quota"
 }
 
 func (t *term) writePoolStatus(ctx context.Context, p datastore.Pool, s v1alpha1.IPPoolStatus) {

@@ -120,6 +120,67 @@ func TestPoolWrites(t *testing.T) {
 	})
 }
 
+// TestLargeCluster: with more nodes, a status that keeps changing is written less often. With more blocks, a sync happens less often.
+func TestLargeCluster(t *testing.T) {
+	run(t, func(f *fixture) {
+		for i := range 4 * nodesPerInterval {
+			f.node(datastore.NodeID(fmt.Sprint("n", i)), "")
+		}
+		pool := f.put(datastore.PoolKind, "lan", "ipv4: {ranges: [{subnet: 10.5.0.0/16}]}")
+		next := netip.MustParseAddr("10.5.0.0")
+		add := func(node string, n int) {
+			for range n {
+				next = next.Next()
+				f.block(pool, next.String(), datastore.BlockSpec{Node: datastore.NodeID(node), InUse: true})
+			}
+		}
+		f.start()
+		f.during(settle)
+		for i := range 15 { // the number of nodes changes by more than a sixteenth each time
+			add(fmt.Sprint("n", i), 700)
+			time.Sleep(4 * time.Second)
+		}
+		if n := writes(f.during(0)); n != 3 {
+			f.Errorf("%d writes in a minute, want one each 20 s", n)
+		}
+		f.during(time.Hour)
+		add("n1", 1)
+		f.during(time.Millisecond)
+		f.put(datastore.PoolKind, "newer", "new: 1")
+		pause := 15 * 700 * pausePerBlock
+		if early, later := writes(f.during(pause-10*time.Millisecond)), writes(f.during(settle)); early > 0 || later != 1 {
+			f.Errorf("%d writes within %v after a sync, and %d later", early, pause, later)
+		}
+	})
+}
+
+// TestQuotaExceeded: the status says for as long as it lasts which quota is exceeded, but not for a moment.
+func TestQuotaExceeded(t *testing.T) {
+	run(t, func(f *fixture) {
+		f.kubernetes = &fakeKubernetes{}
+		f.node("n1", "")
+		pool := f.put(datastore.PoolKind, "lan", lan+", quota: {total: 2, perNamespace: 1}")
+		want := func(after time.Duration, want string) {
+			f.Helper()
+			if f.during(after); f.condition(datastore.PoolKind, "lan", v1alpha1.ConditionQuotaExceeded) != want {
+				f.Errorf("got %q, want %q", f.condition(datastore.PoolKind, "lan", v1alpha1.ConditionQuotaExceeded), want)
+			}
+		}
+		f.block(pool, "192.0.2.2", datastore.BlockSpec{Node: "n1", Owner: "shop/a", InUse: true})
+		f.block(pool, "192.0.2.3", datastore.BlockSpec{Node: "n1", Owner: "shop/ended"})
+		f.start()
+		want(settle, "")
+		b := f.block(pool, "192.0.2.4", datastore.BlockSpec{Node: "n1", Owner: "shop/b", InUse: true})
+		want(time.Second, "")
+		want(settle, `True QuotaExceeded: the blocks have 3 addresses, and spec.quota.total is 2, namespace "shop" has 2 addresses, `+
+			"and spec.quota.perNamespace is 1; containers keep their addresses: delete some, or raise the quota")
+		f.wantReady(datastore.PoolKind, "lan", "True Ready: ")
+		f.must(f.client.DeleteBlock(f.Context(), b))
+		want(time.Second, "")
+		f.wantEvents("IPPool lan AlmostFull", "IPPool lan QuotaExceeded")
+	})
+}
+
 // TestRemovedAddresses: a change that takes addresses from containers is reported until these have ended, also if no controller
 // has run at the time.
 func TestRemovedAddresses(t *testing.T) {

@@ -23,6 +23,9 @@ const (
 	largeInterval = 5 * time.Second
 	// smallInterval is for the rest.
 	smallInterval = time.Minute
+	// nodesPerInterval: in a cluster of more nodes, both intervals are longer in proportion. The API server takes 50 µs to deliver
+	// a write to one agent, so a status that keeps changing costs it 0.5 % of a core at most.
+	nodesPerInterval = 500
 )
 
 const (
@@ -45,7 +48,7 @@ type statusChange struct {
 // writeStatus writes a status if it has changed and is due, and reports whether it did.
 func (t *term) writeStatus(ctx context.Context, c statusChange) bool {
 	last := t.written.get(c.meta.UID)
-	if reflect.DeepEqual(c.old, c.status) || !t.isDue(last.Add(c.interval)) {
+	if reflect.DeepEqual(c.old, c.status) || !t.isDue(last.Add(c.interval*time.Duration(max(t.agents, nodesPerInterval))/nodesPerInterval)) {
 		return false
 	}
 	return t.try(ctx, "write status", string(c.kind)+" "+c.meta.Name, func() error {

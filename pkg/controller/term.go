@@ -20,6 +20,8 @@ type term struct {
 	cache      *datastore.Cache
 	kubernetes Kubernetes // nil on plain hosts
 
+	// agents and blockCount are the numbers of nodes and of blocks at the last sync.
+	agents, blockCount int
 	// next is the earliest deadline that the last sync has set; zero for none.
 	next     time.Time
 	waits    memory[time.Time] // when each began
@@ -63,6 +65,7 @@ func (t *term) sync(ctx context.Context) {
 		return
 	}
 	c := t.read(status.Invalid)
+	t.agents, t.blockCount = len(c.nodes), len(c.blocks)
 	t.syncServices(ctx, c)
 	t.syncNetworks(ctx, c, t.syncPools(ctx, c))
 	t.removeNodes(ctx, c)

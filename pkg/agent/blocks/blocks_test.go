@@ -46,12 +46,16 @@ func newLedger(dir string) *ledger.Ledger {
 }
 
 // newTask returns the task of a node in dir, which does not run.
-func newTask(t *testing.T, b datastore.Backend, name, dir string, log *slog.Logger) *Task {
+func newTask(t *testing.T, b datastore.Backend, name, dir string, log *slog.Logger, options ...func(*Config)) *Task {
 	t.Helper()
 	cache, l := datastore.NewCache(b), newLedger(dir)
 	store := state.New(state.Config{Ledger: l, Log: log, Cache: cache, Node: datastore.NodeID(name)})
-	task, err := New(Config{Backend: b, State: store, Ledger: l, Node: datastore.NodeID(name), Hostname: name, StateFile: filepath.Join(dir, "node.json"),
-		Log: log, Lead: controller.New(controller.Config{Backend: b, Log: log}).Run})
+	conf := Config{Backend: b, State: store, Ledger: l, Node: datastore.NodeID(name), Hostname: name, StateFile: filepath.Join(dir, "node.json"),
+		Log: log, Lead: controller.New(controller.Config{Backend: b, Log: log}).Run}
+	for _, change := range options {
+		change(&conf)
+	}
+	task, err := New(conf)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -78,9 +82,9 @@ func (n *node) setAddresses(addresses []netip.Addr) {
 }
 
 // start starts the agent of a node in dir, and waits until it is connected.
-func start(t *testing.T, b datastore.Backend, name, dir string) *node {
+func start(t *testing.T, b datastore.Backend, name, dir string, options ...func(*Config)) *node {
 	t.Helper()
-	task := newTask(t, b, name, dir, slog.New(slog.NewTextHandler(t.Output(), nil)).With("node", name))
+	task := newTask(t, b, name, dir, slog.New(slog.NewTextHandler(t.Output(), nil)).With("node", name), options...)
 	others := &results{}
 	task.State.Add(task, others)
 	ctx, cancel := context.WithCancel(t.Context())
@@ -105,12 +109,23 @@ func eventually(t *testing.T, what string, ok func() bool) {
 	}
 }
 
+func attachmentOf(container string) ipam.AttachmentID {
+	return ipam.AttachmentID{Network: "lan", ContainerID: container, IfName: "eth0"}
+}
+
 // add allocates as a plugin does.
 func (n *node) add(t *testing.T, pool, container string) (netip.Addr, error) {
 	t.Helper()
-	req := ipam.AllocateRequest{Attachment: ipam.AttachmentID{Network: "lan", ContainerID: container, IfName: "eth0"}, ClusterPool: pool, Owner: container}
+	req := ipam.AllocateRequest{Attachment: attachmentOf(container), ClusterPool: pool, Owner: container}
 	for {
 		a, err := n.Ledger.Allocate(t.Context(), req)
+		if errors.Is(err, ipam.ErrNotCounted) {
+			used, err := n.Count(t.Context(), client.Count{Pool: pool, Pod: container})
+			if req.UsedElsewhere = &used; err != nil {
+				return netip.Addr{}, err
+			}
+			continue
+		}
 		var askAgent *ipam.AskAgentError
 		if !errors.As(err, &askAgent) {
 			if err != nil {
@@ -417,7 +432,7 @@ func TestConflicts(t *testing.T) {
 		{"other", func() error { return nil }, 1},
 		{"lan", func() error { return nil }, 0},
 	} {
-		_, _ = task.findConflicts(tt.pool, tt.sync)
+		task.findConflicts(tt.pool, func() bool { return tt.sync() == nil })
 		out, err := task.Sync(t.Context(), &state.Snapshot{})
 		if n := task.countConflicts(); err != nil || int(n) != tt.want || len(out.Membership.Conflicts) != tt.want {
 			t.Errorf("sync %d: the metric is %v, and the result %v; want %d conflicts: %v", i, n, out.Membership.Conflicts, tt.want, err)

@@ -24,23 +24,45 @@ const (
 	// replacedDelay is how long there are no new claims in a pool that was created again: nodes first claim what their containers have
 	// of the former one, which may have been deleted with all custom resources.
 	replacedDelay = 10 * time.Second
+	// staleCooldown is the cooldown of all pools while no controller answers. The address sets of other nodes then keep the address of a
+	// pod that has ended, and their policies would admit the next pod that gets it.
+	staleCooldown = 24 * time.Hour
 )
 
 // ledgerPools are the pools that were last written to a ledger, and the ID of that ledger.
 type ledgerPools struct {
 	ledger string
 	pools  []ipam.Pool
+	stale  bool // they have staleCooldown
+}
+
+// setsAreStale reports whether this node has to assume that other nodes do not learn which of its pods have ended.
+func (t *Task) setsAreStale() bool { return t.Controller != nil && t.Controller.Err() != nil }
+
+// followController has Sync called when the result of setsAreStale may be another one, until ctx ends.
+func (t *Task) followController(ctx context.Context) {
+	for ctx.Err() == nil {
+		changed := t.Controller.Changed()
+		t.wake()
+		select {
+		case <-ctx.Done():
+		case <-changed:
+		}
+	}
 }
 
 // setPools uses the pools of a snapshot, and writes them to the ledger if they have changed or the ledger is another one.
 func (t *Task) setPools(ctx context.Context, now *state.Snapshot) error {
 	var use []ipam.Pool
-	all := now.Cluster.Pools
+	all, stale := now.Cluster.Pools, t.setsAreStale()
 	reasons, pools := datastore.CheckPools(all, now.Cluster.Invalid...), make(map[string]block.Pool)
 	for _, p := range all {
 		loaded, err := t.onNode(p, now)
 		if reasons[p.Name].Reason != "" || err != nil {
 			continue
+		}
+		if stale {
+			loaded.Cooldown = max(loaded.Cooldown, staleCooldown)
 		}
 		use = append(use, loaded)
 		if uid := t.known[p.Name]; uid != "" && uid != p.UID {
@@ -54,7 +76,7 @@ func (t *Task) setPools(ctx context.Context, now *state.Snapshot) error {
 	if err != nil {
 		return err
 	}
-	if want := (ledgerPools{now.Ledger.ID, use}); !reflect.DeepEqual(want, t.written) {
+	if want := (ledgerPools{now.Ledger.ID, use, stale}); !reflect.DeepEqual(want, t.written) {
 		if err := t.Ledger.SetPools(ctx, use); err != nil {
 			return err
 		}
@@ -303,7 +325,8 @@ func (t *Task) syncPool(ctx context.Context, snapshot *state.Snapshot, uid strin
 		}
 	}
 	var wait time.Duration
-	inConflict, err := t.findConflicts(uid, func() (err error) { wait, err = t.manager.Sync(ctx, uid); return err })
+	var err error
+	inConflict := t.findConflicts(uid, func() bool { wait, err = t.manager.Sync(ctx, uid); return err == nil && wait > 0 })
 	if inConflict {
 		wait = min(wait, conflictInterval)
 	}

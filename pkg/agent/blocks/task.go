@@ -30,6 +30,8 @@ import (
 	"github.com/underlay-cni/underlay/pkg/agent/event"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/fault"
+	"github.com/underlay-cni/underlay/pkg/hints"
+	"github.com/underlay-cni/underlay/pkg/stream"
 )
 
 const (
@@ -69,6 +71,8 @@ type Config struct {
 	Notify func(block.EventType, datastore.BlockSpec)
 	// Registry takes the metrics; nil for none.
 	Registry prometheus.Registerer
+	// Controller gives hints; nil on plain hosts.
+	Controller *stream.Client
 	// Lead is Run of a controller.Controller, which runs while this node is connected; nil if another program leads.
 	Lead func(ctx context.Context, holder string, interval func() time.Duration) error
 }
@@ -79,6 +83,7 @@ type Task struct {
 	// Client writes to the datastore.
 	Client    datastore.Client
 	manager   *block.Manager
+	hints     *hints.Client
 	file      *stateFile
 	wasMember atomic.Bool // node.json existed at the start, or this node has registered since
 	metrics   metrics
@@ -125,7 +130,7 @@ func New(c Config) (*Task, error) {
 		synced: event.NewTrigger(), wake: func() {}, metrics: newMetrics(c.Registry), err: errConnecting, errSince: time.Now(),
 		known: make(map[string]string), noClaimsBefore: make(map[string]time.Time), onLink: make(map[string][]netip.Prefix),
 		node: datastore.NodeSpec{Hostname: c.Hostname}, conflicts: make(map[string]conflict),
-		claimErrs: event.ErrorLog{Log: c.Log},
+		claimErrs: event.ErrorLog{Log: c.Log}, hints: hints.NewClient(c.Controller),
 	}
 	if c.Registry != nil {
 		c.Registry.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "underlay_datastore_connected", Help: "1 if this node is connected to the datastore."},
@@ -148,6 +153,7 @@ func New(c Config) (*Task, error) {
 		t.known[p.Name], t.onLink[p.UID] = p.UID, p.OnLink
 	}
 	t.manager, err = block.New(block.Config{Ledger: c.Ledger, Datastore: t.Client, Node: c.Node, Pools: t.Pools, Store: t.file, Notify: t.notify,
+		Hints:  t.hints.Hint,
 		Cached: func() ([]datastore.Block, bool) { own := t.cluster().OwnBlocks; return own, own != nil }})
 	return t, err
 }
@@ -166,7 +172,7 @@ func (t *Task) Schedule() state.Schedule {
 // with the session.
 func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status, err error) {
 	_, hasLabels := now.Labels()
-	if now.Cluster.Synced && hasLabels && now.Changed.Has(rangeInputs) || t.written.ledger != now.Ledger.ID && t.Pools() != nil {
+	if now.Cluster.Synced && hasLabels && now.Changed.Has(rangeInputs) || (t.written.ledger != now.Ledger.ID || t.written.stale != t.setsAreStale()) && t.Pools() != nil {
 		if err = t.setPools(ctx, now); err == nil {
 			out.Ranges = &state.Ranges{Pools: make(map[string]ipam.Pool)}
 			for _, p := range t.written.pools {
@@ -222,6 +228,9 @@ func (t *Task) Err() error {
 func (t *Task) Start(ctx context.Context, wake func()) error {
 	t.wake = wake
 	t.running.Go(func() { t.stayConnected(ctx) })
+	if t.Controller != nil {
+		t.running.Go(func() { t.followController(ctx) })
+	}
 	return nil
 }
 
@@ -430,7 +439,10 @@ func (t *Task) Count(ctx context.Context, q client.Count) (n int, err error) {
 	if t.isAway() {
 		return 0, fmt.Errorf("not connected to the datastore: %w", t.Err())
 	}
-	all, err := t.Client.Blocks(ctx, datastore.Selector{Namespace: q.Namespace})
+	if n, err := t.hints.UsedElsewhere(ctx, q.Pool, q.Pod); err == nil {
+		return n, nil
+	}
+	all, err := t.Client.Blocks(ctx, datastore.Selector{Namespace: ipam.NamespaceOf(q.Pod)})
 	if invalid := (*datastore.InvalidObject)(nil); errors.As(err, &invalid) {
 		err = nil
 	}
@@ -484,21 +496,21 @@ func (t *Task) notify(e block.EventType, b datastore.BlockSpec) {
 }
 
 // findConflicts calls sync, and ends the conflicts in a pool that it does not find again. left: the pool has others.
-func (t *Task) findConflicts(pool string, sync func() error) (left bool, err error) {
+func (t *Task) findConflicts(pool string, sync func() (complete bool)) (left bool) {
 	t.mu.Lock()
 	for name, c := range t.conflicts {
 		c.doubted = c.Pool == pool
 		t.conflicts[name] = c
 	}
 	t.mu.Unlock()
-	if err := sync(); err != nil {
-		return false, err
+	if !sync() {
+		return false
 	}
 	t.endConflicts(func(c conflict) bool {
 		left = left || c.Pool == pool && !c.doubted
 		return c.doubted
 	})
-	return left, nil
+	return left
 }
 
 func (t *Task) endConflicts(ended func(conflict) bool) {

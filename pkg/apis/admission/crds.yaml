@@ -958,7 +958,7 @@ spec:
                   total:
                     description: |-
                       Total is how many addresses of both families the nodes may hold. Whole blocks count: with 256, a Routed IPv4 pool
-                      with the default blockSize has blocks for four nodes.
+                      with the default blockSize has blocks for four nodes. On Kubernetes, nodes that claim at the same moment may exceed it.
                     format: int64
                     minimum: 1
                     type: integer
@@ -1120,7 +1120,8 @@ spec:
               conditions:
                 description: |-
                   Conditions has the type Ready, which is True if containers get addresses of the pool. RemovedAddressesInUse is there
-                  while containers use addresses that the pool no longer has, and names them.
+                  while containers use addresses that the pool no longer has, and names them. QuotaExceeded is there while a quota is
+                  exceeded.
                 items:
                   description: Condition contains details for one aspect of the current
                     state of this API Resource.

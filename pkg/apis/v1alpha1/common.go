@@ -60,6 +60,10 @@ const ConditionReady = "Ready"
 // which a change has taken from it.
 const ConditionRemovedAddressesInUse = "RemovedAddressesInUse"
 
+// ConditionQuotaExceeded is the type and the reason of a condition that an IPPool has while more addresses are taken than its
+// quota allows: the quota was lowered, or nodes have taken the last addresses at the same moment.
+const ConditionQuotaExceeded = "QuotaExceeded"
+
 // ConditionClientAddressPreserved is the type of a condition of a macvlan or ipvlan Network whose pods reach Services. It says
 // whether a server sees the address of the client pod. It has no effect on ConditionReady.
 const ConditionClientAddressPreserved = "ClientAddressPreserved"

@@ -257,7 +257,7 @@ type BlockSize struct {
 // Quota has the limits of a pool. Without a field, there is no such limit.
 type Quota struct {
 	// Total is how many addresses of both families the nodes may hold. Whole blocks count: with 256, a Routed IPv4 pool
-	// with the default blockSize has blocks for four nodes.
+	// with the default blockSize has blocks for four nodes. On Kubernetes, nodes that claim at the same moment may exceed it.
 	// +kubebuilder:validation:Minimum=1
 	// +optional
 	Total int64 `json:"total,omitempty"`
@@ -291,7 +291,8 @@ type IPPoolStatus struct {
 	Addresses []string `json:"addresses,omitempty"`
 
 	// Conditions has the type Ready, which is True if containers get addresses of the pool. RemovedAddressesInUse is there
-	// while containers use addresses that the pool no longer has, and names them.
+	// while containers use addresses that the pool no longer has, and names them. QuotaExceeded is there while a quota is
+	// exceeded.
 	// +kubebuilder:validation:MaxItems=8
 	// +listType=map
 	// +listMapKey=type

@@ -28,6 +28,7 @@ import (
 	"github.com/underlay-cni/underlay/ipam/datastore/kubernetes"
 	"github.com/underlay-cni/underlay/pkg/controller"
 	"github.com/underlay-cni/underlay/pkg/controller/kube"
+	"github.com/underlay-cni/underlay/pkg/hints"
 )
 
 // electionInterval is how often a controller tries to become the leader. There are few.
@@ -109,6 +110,7 @@ func run(ctx context.Context, o options, log *slog.Logger) (err error) {
 	cache := controller.NewCache(backend)
 	cache.SelectControllers()
 	server := newAgents(cache, log)
+	hints.Serve(server.Server, cache)
 	metrics.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "underlay_controller_agents", Help: "Agents that are connected to this controller."},
 		func() float64 { return float64(server.Agents()) }))
 	nodes := kube.NewNodes(client, backend, log)
