@@ -27,6 +27,7 @@ import (
 	"github.com/underlay-cni/underlay/ipam/datastore/datastoretest"
 	"github.com/underlay-cni/underlay/ipam/ledger"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
+	"github.com/underlay-cni/underlay/pkg/agent/state/statetest"
 	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
 	"github.com/underlay-cni/underlay/pkg/controller"
 	"github.com/underlay-cni/underlay/pkg/testutil"
@@ -668,6 +669,43 @@ func TestPoolMetrics(t *testing.T) {
 		if got := promtest.CollectAndCount(poolMetrics{n.Task}); got != want {
 			t.Errorf("node %d reports %d metrics of a pool, want %d", i, got, want)
 		}
+	}
+}
+
+// TestDrawnReporters: few nodes report how full the pools are, also if they do not know each other.
+func TestDrawnReporters(t *testing.T) {
+	t.Parallel()
+	for _, tt := range []struct{ nodes, least, most int32 }{{3, 3, 3}, {5000, poolReporters, 2 * drawnReporters}} {
+		c := state.Cluster{OwnNodeOnly: true, Networks: []datastore.Network{{Status: v1alpha1.NetworkStatus{Nodes: tt.nodes}}}}
+		var got int32
+		for i := range tt.nodes {
+			if isReporter(c, datastore.NodeID(fmt.Sprint("n", i))) {
+				got++
+			}
+		}
+		if got < tt.least || got > tt.most {
+			t.Errorf("%d of %d nodes report", got, tt.nodes)
+		}
+	}
+}
+
+// TestAddressOfUnknownNode: an agent that follows only its own node refuses the address of another one, too.
+func TestAddressOfUnknownNode(t *testing.T) {
+	t.Parallel()
+	b, address := datastoretest.NewFake(), []netip.Addr{netip.MustParseAddr("192.0.2.2")}
+	if err := (datastore.Client{Backend: b}).SetNode(t.Context(), "n2", datastore.NodeSpec{Addresses: address}); err != nil {
+		t.Fatal(err)
+	}
+	store, _ := statetest.Run(t, state.Config{Cache: datastore.NewCache(b), Node: "n1", Kubernetes: true})
+	task := &Task{Config: Config{State: store, Node: "n1"}}
+	eventually(t, "read", func() bool { return task.cluster().Synced })
+	var err error
+	eventually(t, "decided", func() bool {
+		err = task.checkRequested(block.Pool{}, address)
+		return !errors.As(err, new(*block.RetryError))
+	})
+	if err == nil || !strings.Contains(err.Error(), `an address of node "n2"`) {
+		t.Errorf("got %v", err)
 	}
 }
 

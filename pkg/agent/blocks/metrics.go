@@ -1,11 +1,15 @@
 package blocks
 
 import (
+	"crypto/sha256"
+	"encoding/binary"
 	"errors"
 
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/underlay-cni/underlay/ipam/block"
+	"github.com/underlay-cni/underlay/ipam/datastore"
+	"github.com/underlay-cni/underlay/pkg/agent/state"
 )
 
 type metrics struct{ syncs, claims, events *prometheus.CounterVec }
@@ -32,14 +36,15 @@ func newMetrics(r prometheus.Registerer) metrics {
 }
 
 // poolReporters is the number of nodes that report the metrics of pools: several, since one may be off.
-const poolReporters = 3
+// drawnReporters is their mean number if they are drawn by lot; none is drawn in one cluster of nine million.
+const poolReporters, drawnReporters = 3, 16
 
 var (
 	poolUsable = prometheus.NewDesc("underlay_pool_usable_addresses", "Usable addresses of a cluster pool, within its quota.", []string{"pool"}, nil)
 	poolFree   = prometheus.NewDesc("underlay_pool_free_addresses", "Free addresses of a cluster pool, within its quota.", []string{"pool"}, nil)
 )
 
-// poolMetrics reports the status of the cluster pools if this node is among the first by name.
+// poolMetrics reports the status of the cluster pools if isReporter says so.
 type poolMetrics struct{ *Task }
 
 // Describe implements prometheus.Collector.
@@ -47,13 +52,7 @@ func (m poolMetrics) Describe(ch chan<- *prometheus.Desc) { ch <- poolUsable; ch
 
 // Collect implements prometheus.Collector.
 func (m poolMetrics) Collect(ch chan<- prometheus.Metric) {
-	before := 0
-	for _, n := range m.cluster().Nodes {
-		if n.Name < string(m.Node) {
-			before++
-		}
-	}
-	if before >= poolReporters {
+	if !isReporter(m.cluster(), m.Node) {
 		return
 	}
 	for _, p := range m.cluster().Pools {
@@ -62,6 +61,19 @@ func (m poolMetrics) Collect(ch chan<- prometheus.Metric) {
 			ch <- prometheus.MustNewConstMetric(poolFree, prometheus.GaugeValue, float64(p.Status.Free), p.Name)
 		}
 	}
+}
+
+// isReporter reports whether a node is among the first by name. A node that does not know the others draws a lot instead.
+func isReporter(c state.Cluster, node datastore.NodeID) bool {
+	if c.OwnNodeOnly {
+		var nodes uint64
+		for _, n := range c.Networks {
+			nodes = max(nodes, uint64(n.Status.Nodes))
+		}
+		lot := sha256.Sum256([]byte(node))
+		return uint64(binary.BigEndian.Uint32(lot[:]))*nodes>>32 < drawnReporters
+	}
+	return len(c.Nodes) <= poolReporters || string(node) < c.Nodes[poolReporters].Name
 }
 
 func result(err error) string {

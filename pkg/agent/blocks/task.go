@@ -457,8 +457,13 @@ func (t *Task) Count(ctx context.Context, q client.Count) (n int, err error) {
 // checkRequested refuses addresses of nodes, if the pool has no tenant, and addresses in the ranges of other pools, which another node may
 // allocate.
 func (t *Task) checkRequested(p block.Pool, requested []netip.Addr) error {
+	c := t.cluster()
+	if len(requested) > 0 && p.Tenant == "" && (c.OwnNodeOnly || c.Nodes == nil) {
+		t.State.FollowNodes()
+		return &block.RetryError{Err: errors.New("the addresses of the other nodes have not been read yet")}
+	}
 	for _, a := range requested {
-		for _, n := range t.cluster().Nodes {
+		for _, n := range c.Nodes {
 			if p.Tenant == "" && slices.Contains(n.Addresses, a) {
 				return ipam.FieldErrorf("ips", "%s is an address of node %q", a, n.Name)
 			}

@@ -16,7 +16,7 @@ import (
 
 // writeEntries writes the neighbour and FDB entries of a segment. It returns the first error only, and sets moreErrors.
 func (t *Task) writeEntries(ctx context.Context, c state.Cluster, vni int, s *segment) error {
-	if !c.Synced || slices.ContainsFunc(s.pools, func(uid string) bool { return c.SegmentBlocks[uid] == nil }) {
+	if !c.Synced || c.OwnNodeOnly || slices.ContainsFunc(s.pools, func(uid string) bool { return c.SegmentBlocks[uid] == nil }) {
 		return nil // nothing is known of other nodes, or not yet
 	}
 	if s.entries == nil {

@@ -26,6 +26,8 @@ type Cluster struct {
 	Pools    []datastore.Pool
 	Networks []datastore.Network
 	Nodes    []datastore.Node
+	// OwnNodeOnly: Nodes has no other node, because nothing here needs them; see Store.FollowNodes.
+	OwnNodeOnly bool
 	// BGPConfigurations are sorted by name; nil until they have been listed.
 	BGPConfigurations []datastore.BGPConfiguration
 	// ServiceAddresses is the last ServiceAddressSet that was read, also if it was deleted since; nil until there is one.
@@ -49,6 +51,8 @@ type Cluster struct {
 // clusterReader makes a Cluster of the cache.
 type clusterReader struct {
 	*Store
+	ownNodeOnly bool
+
 	cache *datastore.Cache
 	// The last Topology was made from inputs, and from the blocks in routed, by pool.
 	inputs Cluster
@@ -62,6 +66,7 @@ func (s *Store) followCluster(ctx context.Context) {
 	r.cache.SelectBlocks("own", datastore.Selector{Node: s.conf.Node})
 	r.cache.SelectNodeStates("own", datastore.Selector{Name: string(s.conf.Node)})
 	r.cache.SelectBGPConfigurations()
+	r.selectOwnNode(ctx)
 	r.cache.SelectServiceAddresses()
 	if s.conf.Kubernetes {
 		r.cache.SelectControllers()
@@ -107,7 +112,7 @@ func (r *clusterReader) read() Cluster {
 	if blocks := r.blocksOf("segments", segmentPools(last.Ledger.Contents)); !maps.EqualFunc(c.SegmentBlocks, blocks, same) {
 		c.SegmentBlocks, changed = blocks, changed|SegmentBlocks
 	}
-	if c.Synced {
+	if c.OwnNodeOnly = r.ownNodeOnly; c.Synced && !r.selectAllNodes(c, last.Ledger.Contents) {
 		changed |= r.readTopology(&c)
 	}
 	r.publish(func(next *Snapshot) Part {

@@ -39,7 +39,7 @@ func (s *Store) ReadLedger(ctx context.Context) (*Snapshot, error) {
 	}
 	c, err := s.conf.Ledger.Contents(ctx)
 	if err == nil {
-		if !slices.Equal(segmentPools(l.Contents), segmentPools(c)) {
+		if !slices.Equal(segmentPools(l.Contents), segmentPools(c)) || hasSegments(l.Contents) != hasSegments(c) {
 			defer s.segmentsChanged.Notify()
 		}
 		read |= ledgerParts &^ Drained

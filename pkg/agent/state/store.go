@@ -6,6 +6,7 @@ import (
 	"net/netip"
 	"reflect"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -43,6 +44,8 @@ type Store struct {
 	runners []*runner
 
 	ledgerChanged, segmentsChanged event.Trigger
+	// wantsNodes is set by FollowNodes.
+	wantsNodes atomic.Bool
 	// readingLedger is a lock that can be given up: an older read must not replace a newer one.
 	readingLedger chan struct{}
 
