@@ -81,7 +81,7 @@ rules:
       - multi-networkpolicies.k8s.cni.cncf.io
       - network-attachment-definitions.k8s.cni.cncf.io
     verbs: [list, watch]
-  # `underlayctl trace` follows Services. Agents watch them only on Linux before 6.4, where policies do not see their translation.
+  # `underlayctl trace` follows Services. Agents watch them only for egress policies on Linux before 6.4, which do not see their translation.
   - apiGroups: [""]
     resources: [services]
     verbs: [get, list, watch]
@@ -116,6 +116,23 @@ rules:
     verbs: [get, list, watch]
   - apiGroups: [""]
     resources: [namespaces]
+    verbs: [list, watch]
+  # It computes the address sets of network policies for the agents.
+  - apiGroups: [""]
+    resources: [pods]
+    verbs: [list, watch]
+  - apiGroups: [networking.k8s.io]
+    resources: [networkpolicies]
+    verbs: [list, watch]
+  - apiGroups: [k8s.cni.cncf.io]
+    resources: [multi-networkpolicies]
+    verbs: [list, watch]
+  - apiGroups: [policy.networking.k8s.io]
+    resources: [clusternetworkpolicies]
+    verbs: [list, watch]
+  - apiGroups: [apiextensions.k8s.io]
+    resources: [customresourcedefinitions]
+    resourceNames: [clusternetworkpolicies.policy.networking.k8s.io]
     verbs: [list, watch]
   # It publishes the addresses of all Services for the agents, and its own.
   - apiGroups: [""]

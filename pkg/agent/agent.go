@@ -167,8 +167,8 @@ func (a *agent) addHostTasks() enforcer.Config {
 	}
 	files := enforcer.FilesConfig{Dir: a.PolicyDir(), StateFile: filepath.Join(a.DataDir, "policies.json"), Containerd: inventory}
 	return enforcer.Config{Ledger: client.New(a.RunDir, a.DataDir), Log: a.log, Events: a.events, Registry: a.metrics,
-		Watch: func(ctx context.Context, changed func()) (enforcer.Source, error) {
-			return enforcer.WatchFiles(ctx, files, changed), nil
+		Watch: func(ctx context.Context, changed func()) enforcer.Source {
+			return enforcer.WatchFiles(ctx, files, changed)
 		}}
 }
 
@@ -235,11 +235,10 @@ func (a *agent) addKubernetesTasks(policies *enforcer.Config) error {
 	a.plugins.Pods = &podnetworks.Resolver{Client: cluster, State: a.state, PrimaryNetwork: a.PrimaryNetwork}
 	a.plugins.Claimer = cluster.WithEvents(a.plugins.Claimer)
 	a.api.Translations = cluster.Translations
-	policies.WatchLocal = func(ctx context.Context, changed func()) (enforcer.Source, error) {
-		return cluster.WatchLocalPolicies(ctx, changed)
-	}
-	policies.Watch = func(ctx context.Context, changed func()) (enforcer.Source, error) {
-		return cluster.WatchPolicies(ctx, changed, !guard.HasHook(a.RunDir))
+	policies.OnDemand = true
+	policies.Watch = func(ctx context.Context, changed func()) enforcer.Source {
+		return cluster.WatchPolicies(ctx, changed, kube.PoliciesConfig{Controller: a.controller,
+			SetsFile: filepath.Join(a.RunDir, "address-sets.json"), WithServices: !guard.HasHook(a.RunDir)})
 	}
 	return nil
 }

@@ -56,6 +56,7 @@ type Source interface {
 	// Any reports whether a network may have policies.
 	Any() bool
 	// Pods returns the pod of each attachment; the zero value for one to which no policy applies. It is called before Input.
+	// With policy.ErrPending, the last tables stay until the source calls changed.
 	Pods(context.Context, []ipam.AttachmentRecord) ([]types.NamespacedName, error)
 	// Input returns the policies of a network, also after an error of Pods. primary: it is the primary network of pods.
 	Input(network string, primary bool) (policy.Input, error)
@@ -75,12 +76,11 @@ type Source interface {
 // Config of a Task.
 type Config struct {
 	Ledger *client.Client
-	// Watch begins to watch policies, and all pods that they may name.
-	Watch func(ctx context.Context, changed func()) (Source, error)
-	// WatchLocal may be nil. Else Watch is called only when the first guarded container needs it, since it costs requests.
-	// A node with other containers calls WatchLocal, whose source has only the pods of this node, to find policies without effect.
-	WatchLocal func(ctx context.Context, changed func()) (Source, error)
-	Log        *slog.Logger
+	// Watch begins to watch policies, and what they depend on.
+	Watch func(ctx context.Context, changed func()) Source
+	// OnDemand: Watch costs requests, and is called only when the node has its first container.
+	OnDemand bool
+	Log      *slog.Logger
 	// Events and Registry take what the programs have dropped.
 	Events   *event.Log
 	Registry prometheus.Registerer
@@ -92,11 +92,10 @@ type Task struct {
 	host   *rtnl.Handle
 	wake   func()
 	source Source
-	// local is the source of WatchLocal, until stopLocal is called; else nil.
-	local     Source
-	stopLocal context.CancelFunc
-	errors    event.ErrorLog
-	started   time.Time
+	// inForce: since its start, the agent has written the policies of all guarded containers, or found that there are none.
+	inForce bool
+	errors  event.ErrorLog
+	started time.Time
 	// upgraded: since its start, the agent has replaced the programs of another version, or found none.
 	upgraded bool
 	// triedFence: the agent has started the fence, or the kernel has refused it.
@@ -152,10 +151,8 @@ func (t *Task) Schedule() state.Schedule {
 // Start implements state.Starter. From then on, new containers wait for their policies.
 func (t *Task) Start(ctx context.Context, wake func()) (err error) {
 	t.wake = wake
-	if t.WatchLocal == nil {
-		if t.source, err = t.watch(ctx, t.Watch); err != nil {
-			return err
-		}
+	if !t.OnDemand {
+		t.watch(ctx)
 	}
 	t.errors.Warn("cannot save which networks have policies", t.setOpenNetworks(nil))
 	t.host, err = rtnl.Open()
@@ -182,11 +179,9 @@ func (t *Task) Stop(ctx context.Context) error {
 }
 
 // watch begins to watch policies, and triggers a sync when all are known.
-func (t *Task) watch(ctx context.Context, watch func(context.Context, func()) (Source, error)) (Source, error) {
-	source, err := watch(ctx, t.wake)
-	if err != nil {
-		return nil, err
-	}
+func (t *Task) watch(ctx context.Context) {
+	source := t.Watch(ctx, t.wake)
+	t.source = source
 	go func() {
 		for !source.Synced() {
 			select {
@@ -197,7 +192,6 @@ func (t *Task) watch(ctx context.Context, watch func(context.Context, func()) (S
 		}
 		t.wake()
 	}()
-	return source, nil
 }
 
 // Sync implements state.Task.
@@ -210,6 +204,7 @@ func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status,
 		t.services = now.ServicePrefixes()
 	}
 	err = t.sync(ctx, now, t.host)
+	t.result.InForce = t.inForce
 	out.Policies, out.Problems = new(t.result), t.policyProblems()
 	if hasEgress := func(i api.Isolation) bool { return len(i.Egress) > 0 }; slices.ContainsFunc(t.result.Isolations, hasEgress) &&
 		!guard.HasHook(t.Ledger.RunDir()) {
@@ -232,16 +227,13 @@ func (t *Task) awaitsSources(now *state.Snapshot) bool {
 // sync goes on after errors, and joins them.
 func (t *Task) sync(ctx context.Context, now *state.Snapshot, h *rtnl.Handle) error {
 	loaded, err := t.maintain(ctx, now, h)
-	if t.WatchLocal != nil && !loaded {
+	t.inForce = t.inForce || !loaded && (err == nil || !slices.ContainsFunc(now.Ledger.Attachments, isGuarded))
+	if t.source == nil && (loaded || len(now.Ledger.Attachments) > 0) {
+		t.watch(ctx)
+	}
+	if t.OnDemand && !loaded {
 		t.result = state.Policies{}
 		return errors.Join(err, t.checkLocal(ctx, now))
-	}
-	t.endLocal()
-	if t.source == nil {
-		var watchErr error
-		if t.source, watchErr = t.watch(ctx, t.Watch); watchErr != nil {
-			return errors.Join(err, watchErr)
-		}
 	}
 	switch {
 	case !t.source.Synced():
@@ -368,6 +360,10 @@ func (t *Task) enforce(ctx context.Context, now *state.Snapshot, h *rtnl.Handle,
 	}
 	pods, err := t.source.Pods(ctx, attachments)
 	t.result.Unreported = t.source.Unreported()
+	pending := errors.Is(err, policy.ErrPending)
+	if pending {
+		err = nil
+	}
 	errs := []error{err}
 	networks := group(attachments, indexes, pods)
 	var open, closed []string
@@ -388,7 +384,7 @@ func (t *Task) enforce(ctx context.Context, now *state.Snapshot, h *rtnl.Handle,
 	stillOpen := slices.DeleteFunc(slices.Clone(t.open), func(name string) bool { return !slices.Contains(open, name) })
 	// On a read-only disk, the policies still take effect, and the last step fails.
 	openErr := t.setOpenNetworks(stillOpen)
-	if err := errors.Join(errs...); err != nil {
+	if err := errors.Join(errs...); err != nil || pending {
 		return errors.Join(err, openErr)
 	}
 	tables, isolated, found := t.compile(networks)
@@ -411,7 +407,7 @@ func (t *Task) enforce(ctx context.Context, now *state.Snapshot, h *rtnl.Handle,
 			return err
 		}
 	}
-	t.result.Isolations = isolated
+	t.result.Isolations, t.inForce = isolated, true
 	t.releaseNumbers()
 	return t.setOpenNetworks(open)
 }

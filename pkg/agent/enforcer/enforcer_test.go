@@ -165,7 +165,7 @@ func (t inHost) Sync(ctx context.Context, now *state.Snapshot) (out state.Status
 
 // run runs the task until the test ends.
 func (b *bed) run() {
-	b.Watch = func(context.Context, func()) (Source, error) { return b.source, nil }
+	b.Watch = func(context.Context, func()) Source { return b.source }
 	b.store.Add(inHost{b.Task, b.ns})
 	testutil.RunTasks(b.T, b.store)
 }
@@ -230,7 +230,7 @@ func TestReadOnlyDisk(t *testing.T) {
 	b := newBed(t)
 	b.attach("lan", "db")
 	b.policies = map[string][]*networkingv1.NetworkPolicy{"lan": onlyFromWeb()}
-	b.Watch = func(context.Context, func()) (Source, error) { return b.source, nil }
+	b.Watch = func(context.Context, func()) Source { return b.source }
 	if err := errors.Join(os.RemoveAll(b.Ledger.DataDir()), os.WriteFile(b.Ledger.DataDir(), nil, 0o600)); err != nil {
 		t.Fatal(err)
 	}
@@ -249,9 +249,9 @@ func TestUnsynced(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := newBed(t)
 		b.unsynced.Store(true)
-		b.Watch = func(context.Context, func()) (Source, error) { return b.source, nil }
-		_, err := b.watch(t.Context(), b.Watch)
-		if err := errors.Join(err, b.syncNow()); err != nil {
+		b.Watch = func(context.Context, func()) Source { return b.source }
+		b.watch(t.Context())
+		if err := b.syncNow(); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(time.Second)
@@ -572,13 +572,13 @@ func TestPrimaryAndSecondary(t *testing.T) {
 }
 
 // TestUnguarded: a policy that selects a container without guard is a problem until the policy is gone, and is one event. The
-// container is not isolated. That also holds on a node that does not watch the pods of the cluster.
+// container is not isolated. That also holds on a node that watches policies on demand.
 func TestUnguarded(t *testing.T) {
 	t.Parallel()
 	for _, onDemand := range []bool{false, true} {
 		b := newBed(t)
 		if onDemand {
-			b.Task.source, b.WatchLocal = nil, func(context.Context, func()) (Source, error) { return b.source, nil }
+			b.Task.source, b.OnDemand, b.Watch = nil, true, func(context.Context, func()) Source { return b.source }
 		}
 		b.policies = map[string][]*networkingv1.NetworkPolicy{"lan": onlyFromWeb()}
 		conf, err := ipam.Load([]byte(`{"subnet":"192.0.2.0/24"}`), "lan", nil)

@@ -20,8 +20,8 @@ import (
 	"github.com/underlay-cni/underlay/pkg/testutil"
 )
 
-// TestKubernetesProblems: policies of Kubernetes that have no effect are problems until they are deleted. A node without guarded
-// pods finds them without watching the pods of other nodes.
+// TestKubernetesProblems: policies of Kubernetes that have no effect are problems until they are deleted. No node watches the pods
+// of other nodes.
 func TestKubernetesProblems(t *testing.T) {
 	t.Parallel()
 	policies := schema.GroupVersionResource{Group: "networking.k8s.io", Version: "v1", Resource: "networkpolicies"}
@@ -48,9 +48,8 @@ func TestKubernetesProblems(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		b.Task.source, b.Watch = nil, func(ctx context.Context, changed func()) (Source, error) { return c.WatchPolicies(ctx, changed, true) }
-		if tt.local {
-			b.WatchLocal = func(ctx context.Context, changed func()) (Source, error) { return c.WatchLocalPolicies(ctx, changed) }
+		b.Task.source, b.OnDemand, b.Watch = nil, tt.local, func(ctx context.Context, changed func()) Source {
+			return c.WatchPolicies(ctx, changed, kube.PoliciesConfig{WithServices: true})
 		}
 		problems := func() string {
 			err := b.syncNow(func(now *state.Snapshot) {
@@ -72,7 +71,7 @@ func TestKubernetesProblems(t *testing.T) {
 			all := " " + strings.Join(watched, " ")
 			return strings.Contains(problems(), tt.want) && strings.Contains(all, " networkpolicies?") && strings.Contains(all, " pods?")
 		})
-		if all := strings.Join(watched, " "); strings.Contains(all, "pods?;") == tt.local || tt.local && strings.Contains(all, "services") {
+		if all := strings.Join(watched, " "); strings.Contains(all, "pods?;") || strings.Contains(all, "nodes?;") || strings.Contains(all, "services") {
 			t.Errorf("%s: the node watches %s", tt.name, all)
 		}
 		testutil.Eventually(t, tt.name+": an event of the policy", func() bool {

@@ -3,6 +3,7 @@ package enforcer
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -104,43 +105,25 @@ func (t *Task) policyProblems() []api.Problem {
 // checkLocal finds the policies without effect on a node that has no guarded container. It writes nothing.
 func (t *Task) checkLocal(ctx context.Context, now *state.Snapshot) error {
 	attachments := now.Ledger.Attachments
-	if len(attachments) == 0 {
-		t.ofPolicies = nil
+	if t.source == nil || !t.source.Synced() {
 		return nil
 	}
-	if t.local == nil {
-		watching, stop := context.WithCancel(ctx)
-		source, err := t.watch(watching, t.WatchLocal)
-		if err != nil {
-			stop()
-			return err
-		}
-		t.local, t.stopLocal = source, stop
-	}
-	if !t.local.Synced() {
+	pods, err := t.source.Pods(ctx, attachments)
+	if errors.Is(err, policy.ErrPending) { // the first guarded container is starting
 		return nil
 	}
-	pods, err := t.local.Pods(ctx, attachments)
 	if err != nil {
 		return err
 	}
 	var found findings
 	for _, n := range group(attachments, make([]int, len(attachments)), pods) {
-		in, err := t.local.Input(n.name, n.primary)
+		in, err := t.source.Input(n.name, n.primary)
 		if err != nil {
 			return err
 		}
 		out, _ := new(policy.Compiler).Compile(in) // without guard, an invalid policy has no more effect than a valid one
 		found.addUnguarded(n, in, out.Isolating)
 	}
-	t.ofPolicies = found.problems(t.local, now.Cluster.Networks)
+	t.ofPolicies = found.problems(t.source, now.Cluster.Networks)
 	return nil
-}
-
-// endLocal ends the watch of checkLocal.
-func (t *Task) endLocal() {
-	if t.local != nil {
-		t.stopLocal()
-		t.local = nil
-	}
 }

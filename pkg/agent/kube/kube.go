@@ -6,17 +6,24 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"maps"
+	"strings"
 	"sync"
 	"time"
 
+	corev1 "k8s.io/api/core/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
 	"k8s.io/apimachinery/pkg/fields"
+	"k8s.io/apimachinery/pkg/runtime"
 	"k8s.io/apimachinery/pkg/runtime/schema"
 	"k8s.io/client-go/dynamic"
 	"k8s.io/client-go/metadata"
 	"k8s.io/client-go/rest"
 	"k8s.io/client-go/tools/cache"
+
+	"github.com/underlay-cni/underlay/pkg/informer"
+	"github.com/underlay-cni/underlay/pkg/kubepolicy"
 )
 
 // The resources that the agent uses.
@@ -25,7 +32,7 @@ var (
 	NodeResource       = schema.GroupVersionResource{Version: "v1", Resource: "nodes"}
 	NamespaceResource  = schema.GroupVersionResource{Version: "v1", Resource: "namespaces"}
 	EventResource      = schema.GroupVersionResource{Group: "events.k8s.io", Version: "v1", Resource: "events"}
-	DefinitionResource = schema.GroupVersionResource{Group: "k8s.cni.cncf.io", Version: "v1", Resource: "network-attachment-definitions"}
+	DefinitionResource = kubepolicy.DefinitionResource
 	GroupVersion       = schema.GroupVersion{Group: "underlay-cni.github.io", Version: "v1alpha1"}
 )
 
@@ -39,10 +46,10 @@ type Client struct {
 	Log      *slog.Logger
 	Metadata metadata.Interface
 	Dynamic  dynamic.Interface
-	// Pods has the pods of this node and Namespaces all namespaces, both without specification and status.
+	// Pods has the pods of this node and Namespaces all namespaces. Their objects are each a metav1.Object.
 	Pods, Namespaces cache.SharedIndexInformer
-	// Definitions has all NetworkAttachmentDefinitions.
-	Definitions *OptionalInformer
+	// Definitions has each kubepolicy.Definition.
+	Definitions *informer.Optional
 	// ThisNode has the Node of this agent.
 	ThisNode cache.SharedIndexInformer
 
@@ -67,11 +74,41 @@ func New(conf *rest.Config, node string, log *slog.Logger) (*Client, error) {
 func NewWith(meta metadata.Interface, objects dynamic.Interface, node string, log *slog.Logger) *Client {
 	named := fields.OneTermEqualSelector("metadata.name", node).String()
 	return &Client{Node: node, Log: log, Metadata: meta, Dynamic: objects,
-		Pods:        newMetadataInformer(meta, PodResource, fields.OneTermEqualSelector("spec.nodeName", node).String()),
-		Namespaces:  newMetadataInformer(meta, NamespaceResource, ""),
-		Definitions: newOptionalInformer(NewInformer(objects, DefinitionResource)),
-		ThisNode:    informerOf(objects, objects.Resource(NodeResource), &unstructured.Unstructured{}, named),
+		Pods:        informer.New(objects, PodResource, fields.OneTermEqualSelector("spec.nodeName", node).String(), toLocalPod),
+		Namespaces:  informer.Metadata(meta, NamespaceResource, "", trimNamespace),
+		Definitions: kubepolicy.NewDefinitions(objects),
+		ThisNode:    informer.New(objects, NodeResource, named, nil),
 		warned:      make(map[string]time.Time)}
+}
+
+// localPod takes the place of a pod in Client.Pods.
+type localPod struct {
+	metav1.ObjectMeta
+	policy kubepolicy.Pod
+}
+
+func toLocalPod(o any) (any, error) {
+	u, ok := o.(*unstructured.Unstructured)
+	if !ok {
+		return o, nil
+	}
+	var pod corev1.Pod
+	if err := runtime.DefaultUnstructuredConverter.FromUnstructured(u.Object, &pod); err != nil {
+		return nil, err
+	}
+	pod.ManagedFields = nil
+	return &localPod{pod.ObjectMeta, kubepolicy.PodOf(&pod)}, nil
+}
+
+// trimNamespace keeps the labels of a namespace, and the annotations that are meant for the agent.
+func trimNamespace(o any) (any, error) {
+	if n, ok := o.(*metav1.PartialObjectMetadata); ok {
+		maps.DeleteFunc(n.Annotations, func(key, _ string) bool { return !strings.HasPrefix(key, GroupVersion.Group+"/") })
+		if n.ManagedFields = nil; len(n.Annotations) == 0 {
+			n.Annotations = nil
+		}
+	}
+	return o, nil
 }
 
 // Run runs the informers until ctx ends. It does not wait for the API server.

@@ -1,12 +1,11 @@
 package kube
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"log/slog"
-	"maps"
 	"net/netip"
+	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -14,83 +13,276 @@ import (
 	"time"
 
 	"github.com/google/go-cmp/cmp"
-	nad "github.com/k8snetworkplumbingwg/network-attachment-definition-client/pkg/apis/k8s.cni.cncf.io/v1"
+	apierrors "k8s.io/apimachinery/pkg/api/errors"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
 	"k8s.io/apimachinery/pkg/runtime"
 	"k8s.io/apimachinery/pkg/runtime/schema"
+	"k8s.io/apimachinery/pkg/watch"
 	"k8s.io/client-go/dynamic/fake"
+	metadatafake "k8s.io/client-go/metadata/fake"
 	clienttesting "k8s.io/client-go/testing"
+	"sigs.k8s.io/yaml"
 
 	"github.com/underlay-cni/underlay/ipam"
+	"github.com/underlay-cni/underlay/pkg/addressset"
 	"github.com/underlay-cni/underlay/pkg/agent/policy"
+	"github.com/underlay-cni/underlay/pkg/kubepolicy"
+	"github.com/underlay-cni/underlay/pkg/stream"
+	"github.com/underlay-cni/underlay/pkg/stream/streamtest"
+	"github.com/underlay-cni/underlay/pkg/testutil"
 )
 
-// TestInput: the policies of a secondary network get the pods on it, and those of this node: the API server may not know their addresses yet.
+// fixture is the client of node n1 with a fake API server, which ignores field selectors.
+type fixture struct {
+	*testing.T
+	*Client
+	objects *fake.FakeDynamicClient
+	meta    *metadatafake.FakeMetadataClient
+	p       *Policies
+}
+
+func newFixture(t *testing.T) *fixture {
+	lists := make(map[schema.GroupVersionResource]string)
+	for _, r := range []schema.GroupVersionResource{PodResource, NodeResource, EventResource, DefinitionResource, serviceResource, endpointSliceResource,
+		kubepolicy.PolicyResource, kubepolicy.MultiPolicyResource, kubepolicy.ClusterPolicyResource.WithVersion("v1beta1"),
+		kubepolicy.ClusterPolicyResource.WithVersion("v1alpha2")} {
+		lists[r] = r.Resource + "List"
+	}
+	f := &fixture{T: t, objects: fake.NewSimpleDynamicClientWithCustomListKinds(runtime.NewScheme(), lists),
+		meta: metadatafake.NewSimpleMetadataClient(metadatafake.NewTestScheme())}
+	f.Client = NewWith(f.meta, f.objects, "n1", slog.New(slog.DiscardHandler))
+	return f
+}
+
+// watch starts the client and its policies.
+func (f *fixture) watch(conf PoliciesConfig) {
+	go func() { _ = f.Client.Run(f.Context()) }()                 // it has no errors
+	conf.SetsFile = filepath.Join(f.TempDir(), "missing", "sets") // no write may follow the test
+	f.p = f.WatchPolicies(f.Context(), func() {}, conf)
+}
+
+// create adds an object whose YAML lacks only the apiVersion and the outer braces.
+func (f *fixture) create(r schema.GroupVersionResource, text string) {
+	f.Helper()
+	o := new(unstructured.Unstructured)
+	err := yaml.Unmarshal([]byte("{apiVersion: "+r.GroupVersion().String()+", "+text+"}"), o)
+	if err := errors.Join(err, f.objects.Tracker().Create(r, o, o.GetNamespace())); err != nil {
+		f.Fatal(err)
+	}
+}
+
+// addPod adds a pod of the namespace shop, with an interface for each definition.
+func (f *fixture) addPod(name string, definitions ...string) {
+	status := `{"name": "first", "default": true}`
+	for _, d := range definitions {
+		status += fmt.Sprintf(`, {"name": "shop/%s", "interface": "%[1]s", "ips": ["192.0.2.1"]}`, d)
+	}
+	f.create(PodResource, fmt.Sprintf(`kind: Pod, metadata: {namespace: shop, name: %s, annotations: {k8s.v1.cni.cncf.io/network-status: '[%s]'}},
+		spec: {nodeName: n1}`, name, status))
+}
+
+func (f *fixture) addDefinition(name, network string) {
+	f.create(DefinitionResource, fmt.Sprintf(`kind: NetworkAttachmentDefinition, metadata: {namespace: shop, name: %s}, spec: {config: '{"name": "%s"}'}`,
+		name, network))
+}
+
+func (f *fixture) addMultiPolicy(name, definitions string) {
+	f.create(kubepolicy.MultiPolicyResource, fmt.Sprintf(`kind: MultiNetworkPolicy, metadata: {namespace: shop, name: %s, annotations: {%s: "%s"}},
+		spec: {ingress: [{from: [{podSelector: {}}]}]}`, name, policy.ForAnnotation, definitions))
+}
+
+// input returns that of a network, which is the primary one if its name is "pods". It needs the clock of synctest.
+func (f *fixture) input(network string, attachments ...ipam.AttachmentRecord) policy.Input {
+	f.Helper()
+	for {
+		if time.Sleep(time.Second); !f.p.Synced() {
+			continue
+		}
+		_, err := f.p.Pods(f.Context(), attachments)
+		if errors.Is(err, policy.ErrPending) {
+			continue
+		}
+		in, inputErr := f.p.Input(network, network == "pods")
+		if err := errors.Join(err, inputErr); err != nil {
+			f.Fatal(err)
+		}
+		return in
+	}
+}
+
+func guarded(pod, network, ifName string) ipam.AttachmentRecord {
+	return ipam.AttachmentRecord{Owner: "shop/" + pod, Attachment: ipam.AttachmentID{Network: network, IfName: ifName},
+		Shared: ipam.SharedResources{Guard: true}, Addresses: []netip.Addr{netip.MustParseAddr("10.5.0.2")}}
+}
+
+// TestInput: the policies of a secondary network get all pods of this node: the API server may not know their addresses yet.
 func TestInput(t *testing.T) {
 	t.Parallel()
-	task := newClient(t)
-	p := &Policies{client: task, pods: NewInformer(task.Dynamic, PodResource), policies: NewInformer(task.Dynamic, policyResource),
-		multi: newOptionalInformer(NewInformer(task.Dynamic, multiPolicyResource))}
-	object := func(name, key, value string) *unstructured.Unstructured {
-		return &unstructured.Unstructured{Object: map[string]any{"metadata": map[string]any{"namespace": "default", "name": name, "annotations": map[string]any{policy.ForAnnotation: "lan-a"}},
-			"spec": map[string]any{key: value}}}
-	}
-	multi, err := decodePolicy(object("db", "", ""))
-	if err != nil {
-		t.Fatal(err)
-	}
-	errs := []error{task.Definitions.GetStore().Add(object("lan-a", "config", `{"name": "lan"}`)), task.Definitions.GetStore().Add(object("lan-b", "config", `{"name": "lan"}`)),
-		p.multi.GetStore().Add(multi)}
-	for i, on := range []string{"lan-a lan-b", "dmz", ""} {
-		for _, node := range []string{"n1", "n2"} {
-			pod := &policyPod{ObjectMeta: metav1.ObjectMeta{Namespace: "default", Name: fmt.Sprint(node, i)}, node: node, networks: []nad.NetworkStatus{{Name: "first", Default: true}}}
-			for _, name := range strings.Fields(on) {
-				pod.networks = append(pod.networks, nad.NetworkStatus{Name: "default/" + name, Interface: name, IPs: []string{"192.0.2.1"}})
-			}
-			errs = append(errs, p.pods.GetStore().Add(pod))
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t)
+		f.addDefinition("lan-a", "lan")
+		f.addDefinition("lan-b", "lan")
+		f.addPod("a", "lan-a", "lan-b")
+		f.addPod("b", "dmz")
+		f.addPod("c")
+		f.addMultiPolicy("both", "lan-a, dmz")
+		f.addMultiPolicy("one", "lan-a")
+		f.watch(PoliciesConfig{})
+		in, got := f.input("lan"), ""
+		for _, pod := range in.Pods {
+			got += fmt.Sprintf("%s %d %d, ", pod.Name.Name, len(pod.Addresses), len(pod.SecondaryAddresses["dmz"]))
 		}
+		for _, p := range in.Policies {
+			got += fmt.Sprint(p.Name, in.PeerNetworks[p])
+		}
+		if want := "a 2 0, b 0 1, c 0 0, both[dmz]one[]"; got != want {
+			t.Errorf("pods with their addresses on lan and dmz, and policies with the networks of their peers: %s, want %s", got, want)
+		}
+		if in := f.input("old", guarded("a", "old", "lan-a")); len(in.Policies) != 2 {
+			t.Errorf("a pod that started before its network was renamed has %d policies, want 2", len(in.Policies))
+		}
+	})
+}
+
+// TestPoliciesElsewhere: the compiler gets only the policies of namespaces with pods here. The network has policies all the same, so
+// the first pod of another namespace waits for its own.
+func TestPoliciesElsewhere(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t)
+		f.watch(PoliciesConfig{})
+		for _, want := range []bool{false, true} {
+			if want {
+				f.create(kubepolicy.PolicyResource, "kind: NetworkPolicy, metadata: {namespace: shop, name: p}")
+				f.addMultiPolicy("p", "lan")
+			}
+			for _, network := range []string{"pods", "lan", "dmz"} {
+				if in := f.input(network); in.HasPolicies() != (want && network != "dmz") || len(in.Policies) > 0 {
+					t.Errorf("with policies %t: network %s has %+v", want, network, in)
+				}
+			}
+		}
+	})
+}
+
+// TestSets: the agent and the controller mean the same sets, on the primary network, on secondary ones, and on one that was renamed.
+// Without a controller, the problems name the policies.
+func TestSets(t *testing.T) {
+	t.Parallel()
+	f, server := newFixture(t), streamtest.NewServer(t)
+	f.addDefinition("lan-a", "lan")
+	f.addPod("a", "lan-a", "dmz")
+	f.addMultiPolicy("multi", "lan-a, dmz")
+	f.create(kubepolicy.PolicyResource, "kind: NetworkPolicy, metadata: {namespace: shop, name: primary}, spec: {ingress: [{from: [{podSelector: {}}]}]}")
+	client := streamtest.NewClient(t, "n1")
+	f.watch(PoliciesConfig{Controller: client})
+	testutil.Eventually(t, "all objects", f.p.Synced)
+	got := func() string {
+		_, err := f.p.Pods(t.Context(), []ipam.AttachmentRecord{guarded("a", "pods", "eth0"), guarded("a", "old", "lan-a"), guarded("a", "dmz", "dmz")})
+		text := fmt.Sprint(err)
+		for _, network := range []string{"pods", "old", "dmz"} {
+			in, _ := f.p.Input(network, network == "pods")
+			var members []string
+			for name, m := range f.p.stores[strings.TrimPrefix(network, "pods")].All() {
+				if name == policy.ScopeOf(in.Policies[0], in.PeerNetworks[in.Policies[0]]).Sets[0].Name {
+					members = append(members, m.Addr.String())
+				}
+			}
+			slices.Sort(members)
+			text += fmt.Sprint(" ", members)
+		}
+		for _, p := range f.p.Problems() {
+			text += " " + p.Name + p.Message[strings.LastIndex(p.Message, ":"):]
+		}
+		return text
 	}
-	renamed := ipam.AttachmentRecord{Owner: "default/n10", Attachment: ipam.AttachmentID{Network: "old", IfName: "lan-a"}}
-	_, err = p.Pods(t.Context(), []ipam.AttachmentRecord{renamed})
-	in, inputErr := p.Input("lan", false)
-	if err := errors.Join(append(errs, err, inputErr)...); err != nil {
-		t.Fatal(err)
-	}
-	got := make(map[string]int)
-	for _, pod := range in.Pods {
-		got[pod.Name.Name] += 1 + len(pod.Addresses)
-	}
-	remote, _ := in.Sets.Members(&policy.Set{Networks: []string{"dmz"}})
-	got["remote"] = len(remote)
-	if diff := cmp.Diff(map[string]int{"n10": 3, "n11": 1, "n12": 1, "remote": 2}, got); diff != "" {
-		t.Errorf("pods, with 1 + the number of addresses (-want +got):\n%s", diff)
+	if got, want := got(), "<nil> [] [] [] AddressSetsUnknown: shop/multi, shop/primary"; got != want {
+		t.Errorf("before the first controller: %s, want %s", got, want)
 	}
 
-	// A policy for two networks has peers on both, and another policy for one of them has not.
-	other, err := decodePolicy(object("web", "", ""))
-	if err := errors.Join(err, p.multi.GetStore().Add(other)); err != nil {
-		t.Fatal(err)
+	index := addressset.NewIndex(f.p.all.In)
+	index.SetNetwork("shop/lan-a", "lan")
+	index.SetPod("shop", "a", new(f.p.podOf(guarded("a", "", ""))))
+	remote := &kubepolicy.Pod{Node: "n2"}
+	for i, definition := range []string{"", "shop/lan-a", "shop/dmz", "shop/other"} {
+		remote.Interfaces = append(remote.Interfaces, kubepolicy.Interface{Definition: definition, Addresses: []netip.Addr{netip.AddrFrom4([4]byte{10, 0, 0, byte(i)})}})
 	}
-	multi.(*decodedPolicy).Annotations[policy.ForAnnotation] = "lan-a, dmz"
-	if in, err = p.Input("lan", false); err != nil {
-		t.Fatal(err)
-	}
-	if on := in.PeerNetworks; !slices.Contains(on[multi.(*decodedPolicy).NetworkPolicy], "dmz") || slices.Contains(on[other.(*decodedPolicy).NetworkPolicy], "dmz") {
-		t.Errorf("secondary networks of peers: %v, want dmz for one policy only", slices.Collect(maps.Values(on)))
-	}
-	clear(got)
-	for _, pod := range in.Pods {
-		got[pod.Name.Name] += 1 + len(pod.Addresses) + len(pod.SecondaryAddresses["dmz"])
-	}
-	remote, _ = in.Sets.Members(&policy.Set{Networks: []string{"dmz"}})
-	got["remote"] = len(remote)
-	if diff := cmp.Diff(map[string]int{"n10": 3, "n11": 2, "n12": 1, "remote": 3}, got); diff != "" {
-		t.Errorf("pods of two networks, with 1 + the number of addresses (-want +got):\n%s", diff)
-	}
+	index.SetPod("shop", "remote", remote)
+	stream.Handle(server.Server, addressset.Method, index.Serve)
+	streamtest.Introduce(client, "n1", server)
+	const sets = "<nil> [10.0.0.0] [10.0.0.1 10.0.0.2 192.0.2.1] [10.0.0.1 10.0.0.2 192.0.2.1]"
+	testutil.Eventually(t, "the sets", func() bool { return got() == sets })
+	server.Stop()
+	testutil.Eventually(t, "stale sets", func() bool { return got() == sets+" AddressSetsStale: shop/multi, shop/primary" })
+}
 
-	if in, err := p.Input("old", false); err != nil || len(in.Policies) != 2 {
-		t.Errorf("a pod that started before its network was renamed has %d policies, want 2: %v", len(in.Policies), err)
+// TestServicesOnDemand: the agent watches Services only while a guarded pod of its node has an egress policy.
+func TestServicesOnDemand(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t)
+		f.addPod("a")
+		f.create(serviceResource, "kind: Service, metadata: {namespace: shop, name: web}, spec: {clusterIPs: [10.96.0.1]}")
+		f.watch(PoliciesConfig{WithServices: true})
+		for i, spec := range []string{"{}", "{podSelector: {matchLabels: {app: other}}, policyTypes: [Egress]}", "{policyTypes: [Egress]}"} {
+			f.create(kubepolicy.PolicyResource, fmt.Sprintf("kind: NetworkPolicy, metadata: {namespace: shop, name: p%d}, spec: %s", i, spec))
+			in := f.input("pods", guarded("a", "pods", "eth0"))
+			asked := slices.ContainsFunc(f.objects.Actions(), func(a clienttesting.Action) bool { return a.GetResource() == serviceResource })
+			if want := i == 2; asked != want || (len(in.Services) == 1) != want {
+				t.Errorf("with the policy %s, the agent has asked for Services: %t, and has %v", spec, asked, in.Services)
+			}
+		}
+	})
+}
+
+// TestClusterPolicies: the policies apply while their CRD exists, in either version, to the networks that they name.
+func TestClusterPolicies(t *testing.T) {
+	t.Parallel()
+	for served, other := range map[string]string{"v1beta1": "v1alpha2", "v1alpha2": "v1beta1"} {
+		synctest.Test(t, func(t *testing.T) {
+			f, resource := newFixture(t), kubepolicy.ClusterPolicyResource.WithVersion(served)
+			notFound := apierrors.NewNotFound(kubepolicy.ClusterPolicyResource, "")
+			f.objects.PrependReactor("list", resource.Resource, func(a clienttesting.Action) (bool, runtime.Object, error) {
+				return a.GetResource().Version == other, nil, notFound
+			})
+			f.objects.PrependWatchReactor(resource.Resource, func(a clienttesting.Action) (bool, watch.Interface, error) {
+				return a.GetResource().Version == other, nil, notFound
+			})
+			f.watch(PoliciesConfig{})
+			want := func(network, want string) {
+				t.Helper()
+				in := f.input(network)
+				var got []string
+				for _, n := range in.ClusterPolicies {
+					got = append(got, n.Name)
+				}
+				if strings.Join(got, " ") != want || in.HasPolicies() != (want != "") {
+					t.Errorf("%s: network %s has the policies %q, want %q", served, network, got, want)
+				}
+			}
+			want("pods", "")
+
+			f.addDefinition("a", "lan")
+			f.create(resource, `kind: ClusterNetworkPolicy, metadata: {name: primary}`)
+			for name, networks := range map[string]string{"network": "lan", "definition": "shop/a", "typo": "lna"} {
+				f.create(resource, `kind: ClusterNetworkPolicy, metadata: {name: `+name+`, annotations: {`+policy.ForAnnotation+`: `+networks+`}}`)
+			}
+			crd := &metav1.PartialObjectMetadata{ObjectMeta: metav1.ObjectMeta{Name: kubepolicy.ClusterPolicyResource.String()}}
+			if err := f.meta.Tracker().Create(kubepolicy.CRDResource, crd, ""); err != nil {
+				t.Fatal(err)
+			}
+			want("pods", "primary")
+			want("lan", "definition network")
+			want("dmz", "")
+			if got := f.p.Problems(); len(got) != 1 || !strings.HasPrefix(got[0].Message, "ClusterNetworkPolicy typo names lna") {
+				t.Errorf("the problems are %v", got)
+			}
+			if err := f.meta.Tracker().Delete(kubepolicy.CRDResource, "", crd.Name); err != nil {
+				t.Fatal(err)
+			}
+			want("pods", "")
+		})
 	}
 }
 
@@ -106,12 +298,12 @@ func TestInvalidPolicy(t *testing.T) {
 		})
 		p := &Policies{client: &Client{Log: slog.New(slog.DiscardHandler), Dynamic: client, warned: make(map[string]time.Time)}, invalid: make(chan *policy.PolicyError, maxInvalid)}
 		go p.recordInvalid(t.Context())
-		decoded, err := decodePolicy(&unstructured.Unstructured{Object: map[string]any{"apiVersion": "k8s.cni.cncf.io/v1beta1", "kind": "MultiNetworkPolicy",
+		decoded, err := kubepolicy.Decode(&unstructured.Unstructured{Object: map[string]any{"apiVersion": "k8s.cni.cncf.io/v1beta1", "kind": "MultiNetworkPolicy",
 			"metadata": map[string]any{"namespace": "default", "name": "db"}, "spec": "none"}})
 		if err != nil {
 			t.Fatal(err)
 		}
-		invalid := decoded.(*decodedPolicy).err
+		invalid := decoded.(*kubepolicy.Policy).Err
 		began := time.Now()
 		for range 2 * maxInvalid {
 			p.Warn(invalid)
@@ -138,105 +330,63 @@ func TestUnusedPolicy(t *testing.T) {
 		kind, namespace, networks string
 		want                      string // a part of the note
 	}{
-		{"MultiNetworkPolicy", "default", "lan", ""},
-		{"MultiNetworkPolicy", "default", "default/lan lan, deleted", ""},
-		{"MultiNetworkPolicy", "default", "lan, lna, shop/lan", "names lna, shop/lan, but there is no such secondary network"},
-		{"MultiNetworkPolicy", "default", "pods", "names pods, but"},
-		{"MultiNetworkPolicy", "default", "", "applies to no network"},
+		{"MultiNetworkPolicy", "shop", "lan", ""},
+		{"MultiNetworkPolicy", "shop", "shop/lan lan, deleted", ""},
+		{"MultiNetworkPolicy", "shop", "lan, lna, office/lan", "names lna, office/lan, but there is no such secondary network"},
+		{"MultiNetworkPolicy", "shop", "pods", "names pods, but"},
+		{"MultiNetworkPolicy", "shop", "", "applies to no network"},
 		{"MultiNetworkPolicy", "elsewhere", "lna", ""},
-		{"NetworkPolicy", "default", "", ""},
-		{"NetworkPolicy", "default", "lan", "write a MultiNetworkPolicy"},
+		{"NetworkPolicy", "shop", "", ""},
+		{"NetworkPolicy", "shop", "lan", "write a MultiNetworkPolicy"},
 	} {
-		task := newClient(t)
 		synctest.Test(t, func(t *testing.T) {
-			client := fake.NewSimpleDynamicClientWithCustomListKinds(runtime.NewScheme(), map[schema.GroupVersionResource]string{EventResource: "EventList"})
-			task.Dynamic = client
-			p := &Policies{client: task, pods: NewInformer(client, PodResource), policies: NewInformer(client, policyResource),
-				multi: newOptionalInformer(NewInformer(client, multiPolicyResource)), unused: make(chan unusedPolicy, maxInvalid)}
-			go p.recordInvalid(t.Context())
-			object, definition := new(unstructured.Unstructured), new(unstructured.Unstructured)
-			object.SetKind(tt.kind)
-			object.SetNamespace(tt.namespace)
-			if tt.networks != "" {
-				object.SetAnnotations(map[string]string{policy.ForAnnotation: tt.networks})
-			}
-			definition.SetNamespace("default")
-			definition.SetName("lan")
-			store := p.multi.GetStore()
+			f, resource, annotations := newFixture(t), kubepolicy.MultiPolicyResource, ""
 			if tt.kind == "NetworkPolicy" {
-				store = p.policies.GetStore()
+				resource = kubepolicy.PolicyResource
 			}
-			decoded, err := decodePolicy(object)
-			errs := []error{err, store.Add(decoded), task.Definitions.GetStore().Add(definition),
-				p.pods.GetStore().Add(&policyPod{ObjectMeta: metav1.ObjectMeta{Namespace: "default", Name: "web"}, node: "n1"})}
+			if tt.networks != "" {
+				annotations = fmt.Sprintf("%s: %q", policy.ForAnnotation, tt.networks)
+			}
+			f.create(resource, fmt.Sprintf("kind: %s, metadata: {namespace: %s, name: p, annotations: {%s}}", tt.kind, tt.namespace, annotations))
+			f.addDefinition("lan", "lan")
+			f.addPod("web")
+			f.watch(PoliciesConfig{})
 			for range 2 {
-				_, err := p.Pods(t.Context(), []ipam.AttachmentRecord{{Attachment: ipam.AttachmentID{Network: "pods", IfName: "eth0"}},
-					{Attachment: ipam.AttachmentID{Network: "deleted", IfName: "net1"}}})
-				errs = append(errs, err)
+				f.input("pods", guarded("web", "pods", "eth0"), guarded("web", "deleted", "net1"))
 			}
 			synctest.Wait()
-			events, err := client.Resource(EventResource).Namespace(tt.namespace).List(t.Context(), metav1.ListOptions{})
-			if err := errors.Join(append(errs, err)...); err != nil {
+			events, err := f.objects.Resource(EventResource).Namespace(tt.namespace).List(t.Context(), metav1.ListOptions{})
+			if err != nil {
 				t.Fatal(err)
 			}
 			if got := events.Items; tt.want == "" && len(got) > 0 || tt.want != "" && (len(got) != 1 || !strings.Contains(fmt.Sprint(got[0].Object["note"]), tt.want)) {
 				t.Errorf("%s for %q: the events are %v, want %q", tt.kind, tt.networks, got, tt.want)
 			}
-			if got := p.Problems(); len(got) != len(events.Items) || !strings.Contains(fmt.Sprint(got), tt.want) {
+			if got := f.p.Problems(); len(got) != len(events.Items) || !strings.Contains(fmt.Sprint(got), tt.want) {
 				t.Errorf("%s for %q: the problems are %v, want %q", tt.kind, tt.networks, got, tt.want)
 			}
 		})
 	}
 }
 
-// TestPolicyNamespaces: policies use the namespaces that the task watches anyway.
-func TestPolicyNamespaces(t *testing.T) {
-	t.Parallel()
-	task := newClient(t)
-	ctx, cancel := context.WithCancel(t.Context())
-	cancel() // no requests
-	p, err := task.WatchPolicies(ctx, func() {}, true)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := task.Namespaces.GetStore().Add(&metav1.PartialObjectMetadata{ObjectMeta: metav1.ObjectMeta{Name: "default"}}); err != nil {
-		t.Fatal(err)
-	}
-	if in, err := p.Input("pods", true); err != nil || len(in.Namespaces) != 1 {
-		t.Errorf("%v, %v; want the namespace default", in.Namespaces, err)
-	}
-}
-
-// TestUnreported: if there are policies, other nodes need the addresses of guarded pods that the kubelet has not reported. They take them
-// from the annotation network-status.
+// TestUnreported: if there are policies, other nodes need the addresses of guarded pods that the kubelet has not reported.
 func TestUnreported(t *testing.T) {
 	t.Parallel()
-	c := newClient(t)
-	p := &Policies{client: c, pods: NewInformer(c.Dynamic, PodResource), policies: NewInformer(c.Dynamic, policyResource)}
-	var attachments []ipam.AttachmentRecord
-	for _, name := range []string{"new", "reported", "unguarded"} {
-		a := ipam.AttachmentRecord{Owner: "default/" + name, Attachment: ipam.AttachmentID{Network: "pods", ContainerID: name, IfName: "eth0"},
-			Shared: ipam.SharedResources{Guard: name != "unguarded"}, Addresses: []netip.Addr{netip.MustParseAddr("10.5.0.2")}}
-		pod := &policyPod{ObjectMeta: metav1.ObjectMeta{Namespace: "default", Name: name}, node: "n1"}
-		if name == "reported" {
-			pod.addresses = a.Addresses
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t)
+		f.addPod("new")
+		f.addPod("unguarded")
+		f.create(PodResource, "kind: Pod, metadata: {namespace: shop, name: reported}, spec: {nodeName: n1}, status: {podIPs: [{ip: 10.5.0.2}]}")
+		attachments := []ipam.AttachmentRecord{guarded("new", "pods", "eth0"), guarded("reported", "pods", "eth0"), guarded("unguarded", "pods", "eth0")}
+		attachments[2].Shared.Guard = false
+		f.watch(PoliciesConfig{})
+		if f.input("pods", attachments...); len(f.p.Unreported()) > 0 {
+			t.Errorf("without policies: %v", f.p.Unreported())
 		}
-		attachments = append(attachments, a)
-		if err := p.pods.GetStore().Add(pod); err != nil {
-			t.Fatal(err)
+		f.create(kubepolicy.PolicyResource, "kind: NetworkPolicy, metadata: {namespace: office, name: p}")
+		f.input("pods", attachments...)
+		if got := f.p.Unreported(); len(got) != 1 || got[0].Owner != "shop/new" {
+			t.Errorf("with a policy: %v", got)
 		}
-	}
-	if got := p.findUnreported(attachments); len(got) > 0 {
-		t.Errorf("without policies: %v", got)
-	}
-	if err := p.policies.GetStore().Add(&metav1.PartialObjectMetadata{ObjectMeta: metav1.ObjectMeta{Namespace: "default", Name: "policy"}}); err != nil {
-		t.Fatal(err)
-	}
-	if got := p.findUnreported(attachments); len(got) != 1 || got[0].Owner != "default/new" {
-		t.Errorf("with a policy: %v", got)
-	}
-	remote := &policyPod{node: "n2", networks: []nad.NetworkStatus{{IPs: []string{"10.5.0.2", "fd00::2"}, Default: true}, {IPs: []string{"192.0.2.2"}}}}
-	if got := fmt.Sprint(p.primaryAddresses(remote)); got != "[10.5.0.2 fd00::2]" {
-		t.Errorf("a new pod of another node has %s", got)
-	}
+	})
 }

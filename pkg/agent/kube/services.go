@@ -1,8 +1,11 @@
 package kube
 
 import (
+	"cmp"
+	"context"
 	"net/netip"
 	"slices"
+	"sync/atomic"
 
 	corev1 "k8s.io/api/core/v1"
 	discoveryv1 "k8s.io/api/discovery/v1"
@@ -11,14 +14,59 @@ import (
 	"k8s.io/apimachinery/pkg/runtime"
 	"k8s.io/apimachinery/pkg/runtime/schema"
 	"k8s.io/apimachinery/pkg/types"
+	"k8s.io/client-go/tools/cache"
 
 	"github.com/underlay-cni/underlay/pkg/agent/policy"
+	"github.com/underlay-cni/underlay/pkg/informer"
 )
 
 var (
 	serviceResource       = schema.GroupVersionResource{Version: "v1", Resource: "services"}
 	endpointSliceResource = schema.GroupVersionResource{Group: "discovery.k8s.io", Version: "v1", Resource: "endpointslices"}
 )
+
+// services follows the Services and their endpoints while a policy of this node needs them.
+type services struct {
+	node     string
+	services *informer.OnDemand[policyService]
+	slices   *informer.OnDemand[policySlice]
+	// complete: they are needed, and were read. current: last has all changes.
+	complete bool
+	current  atomic.Bool
+	last     []policy.Service
+}
+
+func newServices(ctx context.Context, c *Client, changed func()) *services {
+	s := &services{node: c.Node}
+	outdated := func() { s.current.Store(false); changed() }
+	s.services = informer.NewOnDemand[policyService](ctx, outdated, func() cache.SharedIndexInformer {
+		return informer.New(c.Dynamic, serviceResource, "", toPolicyService)
+	})
+	s.slices = informer.NewOnDemand[policySlice](ctx, outdated, func() cache.SharedIndexInformer {
+		return informer.New(c.Dynamic, endpointSliceResource, "", toPolicySlice)
+	})
+	return s
+}
+
+// need is informer.OnDemand.Need.
+func (s *services) need(needed bool) bool {
+	hasServices, hasSlices := s.services.Need(needed), s.slices.Need(needed)
+	if s.complete = needed && hasServices && hasSlices; !s.complete {
+		s.last = nil
+		s.current.Store(false)
+	}
+	return hasServices && hasSlices
+}
+
+// list returns none while they are not needed.
+func (s *services) list() []policy.Service {
+	if s.complete && !s.current.Swap(true) {
+		all := s.services.List()
+		slices.SortFunc(all, func(a, b *policyService) int { return cmp.Compare(a.UID, b.UID) })
+		s.last = servicesOf(all, s.slices.List(), s.node)
+	}
+	return s.last
+}
 
 // policyService is what policies need of a Service. It takes the place of the whole object in the cache, as policySlice does.
 type policyService struct {
@@ -101,15 +149,13 @@ func keyOf(m metav1.ObjectMeta) metav1.ObjectMeta {
 }
 
 // servicesOf returns the Services with cluster IPs, as kube-proxy of a node has them.
-func servicesOf(services, endpointSlices []any, node string) (out []policy.Service) {
+func servicesOf(services []*policyService, endpointSlices []*policySlice, node string) (out []policy.Service) {
 	byService := make(map[types.NamespacedName][]*policySlice)
-	for _, o := range endpointSlices {
-		s := o.(*policySlice)
+	for _, s := range endpointSlices {
 		key := types.NamespacedName{Namespace: s.Namespace, Name: s.service}
 		byService[key] = append(byService[key], s)
 	}
-	for _, o := range services {
-		s := o.(*policyService)
+	for _, s := range services {
 		if len(s.addresses) == 0 {
 			continue
 		}

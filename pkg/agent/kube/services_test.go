@@ -51,12 +51,12 @@ func TestServicesOf(t *testing.T) {
 			return o
 		}
 		service := parse(`{metadata: {namespace: shop, name: web}, spec: {`+tt.spec+`, ports: [{name: http, port: 80, protocol: TCP, targetPort: web}, {name: dns, port: 53, protocol: UDP}]}}`, toPolicyService)
-		var endpointSlices []any
+		var endpointSlices []*policySlice
 		for _, text := range tt.slices {
-			endpointSlices = append(endpointSlices, parse(text, toPolicySlice))
+			endpointSlices = append(endpointSlices, parse(text, toPolicySlice).(*policySlice))
 		}
 		got := ""
-		for _, s := range servicesOf([]any{service}, endpointSlices, "n1") {
+		for _, s := range servicesOf([]*policyService{service.(*policyService)}, endpointSlices, "n1") {
 			got += fmt.Sprint(s.Addresses)
 			for _, p := range s.Ports {
 				got += fmt.Sprintf(" %s %d %v", p.Protocol, p.Port, p.Endpoints)

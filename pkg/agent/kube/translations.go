@@ -110,19 +110,19 @@ func (c *Client) hostPorts(ctx context.Context, addr netip.Addr) (out []api.Tran
 		return nil, err
 	}
 	for _, u := range list.Items {
-		o, err := toPolicyPod(&u)
+		o, err := toLocalPod(&u)
 		if err != nil {
 			return nil, err
 		}
-		pod := o.(*policyPod)
-		i := slices.IndexFunc(pod.addresses, func(a netip.Addr) bool { return a.Is4() == addr.Is4() })
-		if pod.hostNetwork || pod.ended || i < 0 {
+		pod := o.(*localPod).policy
+		i := slices.IndexFunc(pod.Addresses, func(a netip.Addr) bool { return a.Is4() == addr.Is4() })
+		if pod.HostNetwork || i < 0 {
 			continue
 		}
-		for _, p := range pod.ports {
+		for _, p := range pod.Ports {
 			if at, named := policy.ParseAddr(p.HostIP); p.HostPort != 0 && (!named || at == addr || at.IsUnspecified() && at.Is4() == addr.Is4()) {
-				out = append(out, api.Translation{Owner: fmt.Sprintf("pod %s/%s", pod.Namespace, pod.Name), Protocol: strings.ToLower(string(p.Protocol)),
-					Port: uint16(p.HostPort), Endpoints: []netip.AddrPort{netip.AddrPortFrom(pod.addresses[i], uint16(p.ContainerPort))}})
+				out = append(out, api.Translation{Owner: "pod " + pod.Name.String(), Protocol: strings.ToLower(string(p.Protocol)),
+					Port: uint16(p.HostPort), Endpoints: []netip.AddrPort{netip.AddrPortFrom(pod.Addresses[i], uint16(p.ContainerPort))}})
 			}
 		}
 	}

@@ -11,12 +11,11 @@ import (
 	nad "github.com/k8snetworkplumbingwg/network-attachment-definition-client/pkg/apis/k8s.cni.cncf.io/v1"
 	apierrors "k8s.io/apimachinery/pkg/api/errors"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
-	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
-	"k8s.io/apimachinery/pkg/runtime"
 
 	"github.com/underlay-cni/underlay/ipam/client"
 	"github.com/underlay-cni/underlay/pkg/agent/kube"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
+	"github.com/underlay-cni/underlay/pkg/kubepolicy"
 	"github.com/underlay-cni/underlay/pkg/netconf"
 )
 
@@ -108,16 +107,15 @@ func (r *Resolver) config(ctx context.Context, s nad.NetworkSelectionElement, po
 		if err != nil {
 			return "", err
 		}
-		o = found
+		o = kubepolicy.DefinitionOf(found)
 	}
-	var definition nad.NetworkAttachmentDefinition
-	if err := runtime.DefaultUnstructuredConverter.FromUnstructured(o.(*unstructured.Unstructured).Object, &definition); err != nil {
-		return "", err
+	definition, network := o.(*kubepolicy.Definition), ""
+	if definition.Generated {
+		network = definition.Name
 	}
-	network := netconf.NetworkOf(&definition)
 	switch {
 	case network == "" && (namespace == podNamespace || namespace == metav1.NamespaceDefault):
-		return definition.Spec.Config, nil
+		return definition.Config.Value(), nil
 	case network == "":
 		return "", fmt.Errorf("pods in the namespace %q may not use NetworkAttachmentDefinition %q of the namespace %q; copy it to %[1]q, or to %[4]q for all namespaces",
 			podNamespace, name, namespace, metav1.NamespaceDefault)
@@ -130,5 +128,5 @@ func (r *Resolver) config(ctx context.Context, s nad.NetworkSelectionElement, po
 			return string(netconf.Secondary(n)), nil
 		}
 	}
-	return definition.Spec.Config, nil
+	return definition.Config.Value(), nil
 }

@@ -19,6 +19,7 @@ import (
 	"github.com/underlay-cni/underlay/pkg/agent/kube/kubetest"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/agent/state/statetest"
+	"github.com/underlay-cni/underlay/pkg/kubepolicy"
 	"github.com/underlay-cni/underlay/pkg/netconf"
 )
 
@@ -29,7 +30,7 @@ func TestPodNetworks(t *testing.T) {
 	task.State, _ = statetest.Run(t, state.Config{}, configured{})
 	network := &unstructured.Unstructured{Object: map[string]any{"metadata": map[string]any{"namespace": "default", "name": "lan"},
 		"spec": map[string]any{"config": `{"cniVersion": "1.0.0", "type": "macvlan"}`}}}
-	if err := task.Definitions.GetStore().Add(network); err != nil {
+	if err := task.Definitions.GetStore().Add(kubepolicy.DefinitionOf(network)); err != nil {
 		t.Fatal(err)
 	}
 	for _, tt := range []struct{ annotation, want, err string }{

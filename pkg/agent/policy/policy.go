@@ -86,6 +86,8 @@ type Input struct {
 	Network         string
 	Policies        []*networkingv1.NetworkPolicy
 	ClusterPolicies []*cnp.ClusterNetworkPolicy
+	// Elsewhere: the network may have further policies, in namespaces without pods on this node.
+	Elsewhere bool
 	// PeerNetworks are the secondary networks on which selectors of a policy find the addresses of pods.
 	PeerNetworks map[Object][]string
 	// Invalid are the policies that could not be decoded, and so allow nothing.
@@ -110,7 +112,9 @@ type Input struct {
 }
 
 // HasPolicies reports whether the network has any.
-func (in Input) HasPolicies() bool { return len(in.Policies)+len(in.ClusterPolicies) > 0 }
+func (in Input) HasPolicies() bool {
+	return in.Elsewhere || len(in.Policies)+len(in.ClusterPolicies) > 0
+}
 
 // Object is a NetworkPolicy or a ClusterNetworkPolicy.
 type Object interface {

@@ -241,6 +241,9 @@ func (s *API) Ready(ctx context.Context) error {
 	if now.CNIConf != nil && now.CNIConf.Missing != "" {
 		return errors.New(now.CNIConf.Missing)
 	}
+	if now.Policies != nil && !now.Policies.InForce {
+		return errors.New("the network policies of guarded containers are not in force yet")
+	}
 	return nil
 }
 

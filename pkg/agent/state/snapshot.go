@@ -251,6 +251,8 @@ type Firewall struct {
 
 // Policies is the result of package enforcer.
 type Policies struct {
+	// InForce: this agent has written the policies of all guarded containers once, or has found that there are none.
+	InForce bool
 	// Isolations are the interfaces that network policies isolate.
 	Isolations []api.Isolation
 	// Unreported are attachments of pods whose addresses the policies of other nodes need, and do not know yet.

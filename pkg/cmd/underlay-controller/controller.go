@@ -26,9 +26,11 @@ import (
 
 	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/ipam/datastore/kubernetes"
+	"github.com/underlay-cni/underlay/pkg/addressset"
 	"github.com/underlay-cni/underlay/pkg/controller"
 	"github.com/underlay-cni/underlay/pkg/controller/kube"
 	"github.com/underlay-cni/underlay/pkg/hints"
+	"github.com/underlay-cni/underlay/pkg/stream"
 )
 
 // electionInterval is how often a controller tries to become the leader. There are few.
@@ -119,6 +121,9 @@ func run(ctx context.Context, o options, log *slog.Logger) (err error) {
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(func() error { _ = cache.Run(ctx); return nil })
 	group.Go(func() error { nodes.Run(ctx); return nil })
+	sets := kube.WatchAddressSets(ctx, client, nodes)
+	stream.Handle(server.Server, addressset.Method, sets.Serve)
+	server.sources = append(server.sources, sets.Err)
 	group.Go(func() error { return server.run(ctx, datastore.Client{Backend: backend}, o, hostname, conf.Host) })
 	if o.probeSocket != "" {
 		_ = os.Remove(o.probeSocket) // that of the last container; if it stays, serve fails

@@ -15,7 +15,9 @@ import (
 	"k8s.io/apimachinery/pkg/runtime/serializer"
 	"k8s.io/apimachinery/pkg/types"
 	"k8s.io/apimachinery/pkg/watch"
+	"k8s.io/client-go/dynamic"
 	"k8s.io/client-go/gentype"
+	"k8s.io/client-go/metadata"
 	"k8s.io/client-go/rest"
 	"k8s.io/client-go/tools/cache"
 )
@@ -38,6 +40,7 @@ type (
 
 // Client has typed clients of the resources that the controller uses. The clientset of client-go would link all of the API.
 type Client struct {
+	pods          resource[*corev1.Pod, *corev1.PodList]
 	nodes         resource[*corev1.Node, *corev1.NodeList]
 	namespaces    resource[*corev1.Namespace, *corev1.NamespaceList]
 	services      resource[*corev1.Service, *corev1.ServiceList]
@@ -45,6 +48,9 @@ type Client struct {
 	kubeletLeases resource[*coordinationv1.Lease, *coordinationv1.LeaseList]
 	events        func(namespace string) resource[*corev1.Event, *corev1.EventList]
 	definitions   func(namespace string) resource[*definition, *definitionList]
+	// dynamic and metadata are for package kubepolicy.
+	dynamic  dynamic.Interface
+	metadata metadata.Interface
 }
 
 // NewClient returns a Client, which connects at the first request.
@@ -60,12 +66,16 @@ func NewClient(conf *rest.Config) (*Client, error) {
 	}
 	core, npwg := group("/api", corev1.SchemeGroupVersion), group("/apis", nad.SchemeGroupVersion)
 	networking, coordination := group("/apis", networkingv1.SchemeGroupVersion), group("/apis", coordinationv1.SchemeGroupVersion)
-	if err != nil {
+	objects, objectsErr := dynamic.NewForConfig(conf)
+	meta, metaErr := metadata.NewForConfig(conf)
+	if err := errors.Join(err, objectsErr, metaErr); err != nil {
 		return nil, fmt.Errorf("kubernetes: %w", err)
 	}
 	codec := runtime.NewParameterCodec(scheme)
 	return &Client{
-		// The watch of Nodes has most of the bytes that the controller reads.
+		dynamic: objects, metadata: meta,
+		// The watches of pods and Nodes have most of the bytes that the controller reads.
+		pods: gentype.NewClientWithList("pods", core, codec, "", empty[corev1.Pod], empty[corev1.PodList], gentype.PrefersProtobuf[*corev1.Pod]()),
 		nodes: gentype.NewClientWithList("nodes", core, codec, "", empty[corev1.Node], empty[corev1.NodeList],
 			gentype.PrefersProtobuf[*corev1.Node]()),
 		namespaces: gentype.NewClientWithList("namespaces", core, codec, "", empty[corev1.Namespace], empty[corev1.NamespaceList]),

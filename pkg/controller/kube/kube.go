@@ -1,6 +1,6 @@
 // Package kube is the part of the controller that only Kubernetes has. It keeps a NetworkAttachmentDefinition of each network
-// in the namespaces that the network selects, collects the addresses of Services, says which Nodes are switched off, and
-// records events. It writes no status, and the agent does not link it.
+// in the namespaces that the network selects, collects the addresses of Services and those of the pods that policies name,
+// says which Nodes are switched off, and records events. It writes no status, and the agent does not link it.
 package kube
 
 import (

@@ -194,16 +194,16 @@ func isUnknown(n *corev1.Node) bool {
 	})
 }
 
-// trimNode keeps what isTainted and isUnknown read.
+// trimNode keeps what isTainted, isUnknown and the address sets read.
 func trimNode(o any) (any, error) {
 	n, ok := o.(*corev1.Node)
 	if !ok {
 		return o, nil
 	}
 	return &corev1.Node{
-		ObjectMeta: metav1.ObjectMeta{Name: n.Name, UID: n.UID, ResourceVersion: n.ResourceVersion},
+		ObjectMeta: metav1.ObjectMeta{Name: n.Name, UID: n.UID, ResourceVersion: n.ResourceVersion, Labels: n.Labels},
 		Spec:       corev1.NodeSpec{Taints: n.Spec.Taints},
-		Status:     corev1.NodeStatus{Conditions: n.Status.Conditions},
+		Status:     corev1.NodeStatus{Conditions: n.Status.Conditions, Addresses: n.Status.Addresses},
 	}, nil
 }
 

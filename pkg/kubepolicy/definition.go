@@ -1,0 +1,65 @@
+package kubepolicy
+
+import (
+	"cmp"
+	"encoding/json"
+	"strings"
+	"unique"
+
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
+	"k8s.io/apimachinery/pkg/runtime/schema"
+	"k8s.io/client-go/dynamic"
+
+	"github.com/underlay-cni/underlay/pkg/informer"
+	"github.com/underlay-cni/underlay/pkg/netconf"
+)
+
+// DefinitionResource is that of NetworkAttachmentDefinitions.
+var DefinitionResource = schema.GroupVersionResource{Group: "k8s.cni.cncf.io", Version: "v1", Resource: "network-attachment-definitions"}
+
+// Definition takes the place of a NetworkAttachmentDefinition in a cache. A cluster may have one for each network and namespace.
+type Definition struct {
+	metav1.ObjectMeta
+	// Config is that of CNI. Most definitions have the same as others.
+	Config unique.Handle[string]
+	// Network is the name of the network. Several definitions may have the same.
+	Network string
+	// Generated: the controller has written it for the Network of its name.
+	Generated bool
+}
+
+// NewDefinitions returns an informer of each Definition, which does not run yet.
+func NewDefinitions(client dynamic.Interface) *informer.Optional {
+	return informer.NewOptional(informer.New(client, DefinitionResource, "", func(o any) (any, error) {
+		if u, ok := o.(*unstructured.Unstructured); ok {
+			return DefinitionOf(u), nil
+		}
+		return o, nil
+	}))
+}
+
+// DefinitionOf reads a NetworkAttachmentDefinition.
+func DefinitionOf(u *unstructured.Unstructured) *Definition {
+	config, _, _ := unstructured.NestedString(u.Object, "spec", "config")
+	var conf struct{ Name string }
+	if json.Unmarshal([]byte(config), &conf) != nil {
+		conf.Name = ""
+	}
+	return &Definition{ObjectMeta: metav1.ObjectMeta{Namespace: u.GetNamespace(), Name: u.GetName(), ResourceVersion: u.GetResourceVersion()},
+		Config: unique.Make(config), Network: cmp.Or(conf.Name, u.GetName()), Generated: netconf.NetworkOf(u) != ""}
+}
+
+// DefinitionKey returns "namespace/name" of a NetworkAttachmentDefinition that an object of a namespace names.
+func DefinitionKey(definition, namespace string) string {
+	if strings.Contains(definition, "/") {
+		return definition
+	}
+	return namespace + "/" + definition
+}
+
+// DefaultNetwork returns the name that a network is taken to have while its definition, "namespace/name", does not exist.
+func DefaultNetwork(definition string) string {
+	_, name, _ := strings.Cut(definition, "/")
+	return name
+}
