@@ -20,6 +20,8 @@ import (
 type Policies struct {
 	// Identities of addresses, by network.
 	Identities map[NetworkPrefix]uint32
+	// Hosts has further identities, by network. Where both have an address, Identities decides.
+	Hosts map[uint32]Hosts
 	// Owners are the containers of this host that have addresses in Identities.
 	Owners map[NetworkPrefix]Owner
 	Rules  map[Rule]struct{}
@@ -129,34 +131,42 @@ func (p Policies) entries() tables {
 			identities[prefixKey(uint32(network), prefix)] = bpfIdentity{Number: 1}
 		}
 	}
-	return tables{rules, identities}
+	return tables{rules, identities, p.Hosts}
 }
 
 // SetPolicies makes the maps equal to p. Meanwhile no packet passes that both the old and the new rules deny. What both allow passes all
 // the time, unless a map has no room for both. Flows that no rule allows any more are cut off. If the rules cannot be written, the old ones
-// still apply. last are the policies that the last call has written; nil if SetPolicies has to read the maps, which takes longer.
+// still apply. last are the policies that the last call has written; then the time does not depend on the
+// addresses of Hosts that stay as they are. If it is nil, SetPolicies reads the maps.
 func (g *Guard) SetPolicies(p Policies, last *Policies) error {
-	var from tables
-	var err1, err2 error
 	if written, _, _ := lookup[uint32](g.maps.Counters, bpfCounterHAS_RULES); written == 0 {
 		last = nil // these are other maps
 	}
+	size := len(p.Identities)
+	for _, hosts := range p.Hosts {
+		size += hosts.Len()
+	}
+	if err := errors.Join(checkSize("rules", len(p.Rules), MaxRules), checkSize("identities", size, MaxIdentities)); err != nil {
+		return fmt.Errorf("network policies: %w", err)
+	}
+	var from tables
+	var err1 error
 	if last != nil {
 		from = last.entries()
 	} else {
 		from.rules, err1 = entries[bpfRuleKey, uint32](g.maps.Rules)
-		from.identities, err2 = entries[bpfPrefixKey, bpfIdentity](g.maps.Identities)
-	}
-	endpoints, err := entries[uint32, bpfEndpoint](g.maps.Endpoints)
-	if err := errors.Join(err, err1, err2, checkSize("rules", len(p.Rules), MaxRules), checkSize("identities", len(p.Identities), MaxIdentities)); err != nil {
-		return fmt.Errorf("network policies: %w", err)
 	}
 	to := p.entries()
-	rules, identities := compare(g.maps.Rules, from.rules, to.rules), compare(g.maps.Identities, from.identities, to.identities)
+	endpoints, err := entries[uint32, bpfEndpoint](g.maps.Endpoints)
+	identities, err2 := compareIdentities(g.maps.Identities, from, to, len(leftPolicies(endpoints, p.Endpoints)) > 0)
+	if err := errors.Join(err, err1, err2); err != nil {
+		return fmt.Errorf("network policies: %w", err)
+	}
+	rules := compare(g.maps.Rules, from.rules, to.rules)
 	var w writer
 	w.put(g.maps.Counters, bpfCounterHAS_RULES, uint32(1))
 	denying := denyingPolicies(from.rules, to.rules)
-	var between tables
+	var between temporary
 	if rules.room < 0 || identities.room < 0 {
 		w.do(func() error { return g.suspend(func(e bpfEndpoint, _ int) bool { return denying[e.Policy] }) })
 		// A map has no room for both the old and the new entries, so the old ones go first, and new flows fail until the new ones
@@ -164,8 +174,8 @@ func (g *Guard) SetPolicies(p Policies, last *Policies) error {
 		// which a rule allows.
 		rules.deleteOld(&w)
 		identities.deleteOld(&w)
-	} else if between = transition(from, to, identities.keys(), endpoints, p.Endpoints); len(between.rules) > rules.room {
-		between = tables{}
+	} else if between = transition(from, to, identities.changes, endpoints, p.Endpoints); len(between.rules) > rules.room {
+		between = temporary{}
 	}
 	rules.writeNew(&w)
 	// A policy has no rules for the identities of tables in which it is not. If it has rules that deny, an address with such an identity
@@ -184,7 +194,9 @@ func (g *Guard) SetPolicies(p Policies, last *Policies) error {
 	}
 	if len(between.identities) > 0 {
 		compare(g.maps.Rules, nil, between.rules).writeNew(&w)
-		compare(g.maps.Identities, nil, between.identities).writeNew(&w)
+		for change, identity := range between.identities {
+			identities.write(&w, change, identity)
+		}
 		w.do(func() error { _, err := g.setEndpoints(p); return err })
 		rules.old = slices.AppendSeq(rules.old, maps.Keys(between.rules))
 	}
@@ -273,8 +285,6 @@ func compare[K, V comparable](m *ebpf.Map, from, to map[K]V) difference[K, V] {
 }
 
 func (d difference[K, V]) differs() bool { return len(d.new)+len(d.old) > 0 }
-
-func (d difference[K, V]) keys() []K { return slices.AppendSeq(slices.Clone(d.old), maps.Keys(d.new)) }
 
 func (d difference[K, V]) writeNew(w *writer) {
 	for k, value := range d.new {

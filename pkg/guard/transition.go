@@ -1,15 +1,12 @@
 package guard
 
-import (
-	"maps"
-	"net/netip"
-	"slices"
-)
+import "maps"
 
-// tables are the contents of the maps rules and identities.
-type tables struct {
-	rules      map[bpfRuleKey]uint32
-	identities map[bpfPrefixKey]bpfIdentity
+// temporary are the entries of a transition.
+type temporary struct {
+	rules map[bpfRuleKey]uint32
+	// identities has the one that the prefixes of each change get first.
+	identities map[identityChange]bpfIdentity
 }
 
 // changesPolicy reports whether an endpoint leaves the policy that it has.
@@ -17,14 +14,25 @@ func (e bpfEndpoint) changesPolicy(want EndpointPolicy) bool {
 	return e.Policy != 0 && (want.Policy != e.Policy || want.Network != e.Network)
 }
 
+// leftPolicies returns those that endpoints leave. Without any, there is no transition.
+func leftPolicies(endpoints map[uint32]bpfEndpoint, want map[int]EndpointPolicy) map[uint32]bool {
+	left := make(map[uint32]bool)
+	for index, e := range endpoints {
+		if w, known := want[int(index)]; known && e.changesPolicy(w) {
+			left[e.Policy] = true
+		}
+	}
+	return left
+}
+
 // transition returns the entries with which endpoints can change their policies while identities change; none if no endpoint does.
 //
 // A policy has rules only for the identities of the tables in which it is, and one write cannot change both an endpoint and its peers.
 // So each prefix that changes first gets a temporary identity, which stands for the pair of its old and its new one. For that, the old
 // policy of an endpoint has the rules of the old identity, and its new policy those of the new identity.
-func transition(from, to tables, changed []bpfPrefixKey, endpoints map[uint32]bpfEndpoint, want map[int]EndpointPolicy) tables {
+func transition(from, to tables, changes identityChanges, endpoints map[uint32]bpfEndpoint, want map[int]EndpointPolicy) temporary {
 	// Policies that endpoints have, leave and get.
-	used, left, next := make(map[uint32]bool), make(map[uint32]bool), make(map[uint32]bool)
+	used, left, next := make(map[uint32]bool), leftPolicies(endpoints, want), make(map[uint32]bool)
 	networks := make(map[uint32]bool)
 	for index, e := range endpoints {
 		w, known := want[int(index)]
@@ -34,34 +42,30 @@ func transition(from, to tables, changed []bpfPrefixKey, endpoints map[uint32]bp
 		if networks[w.Network] = true; w.Policy != e.Policy {
 			next[w.Policy] = true
 		}
-		if e.changesPolicy(w) {
-			left[e.Policy] = true
-		}
 	}
-	if len(left) == 0 || len(changed) == 0 {
-		return tables{}
+	if len(left) == 0 || len(changes) == 0 {
+		return temporary{}
 	}
-	out := tables{identities: make(map[bpfPrefixKey]bpfIdentity)}
-	temporary, oldOf, newOf := newPairs(from, to), from.longestMatch(), to.longestMatch()
-	for _, k := range changed {
-		if !networks[k.Scope] {
+	out, pairs := temporary{identities: make(map[identityChange]bpfIdentity)}, newPairs(from, to, changes)
+	for change := range changes {
+		if !networks[change.network] {
 			continue
 		}
-		a, b := oldOf(k), newOf(k)
+		a, b := change.before, change.after
 		if a.Index != 0 && a.Index != b.Index { // that container no longer has the address
 			a.Number = a.Unselected
 		}
 		if a.Index == 0 {
 			a.Unselected = a.Number
 		}
-		if b.Number = temporary.of(a.Number, b.Number); b.Index != 0 {
-			b.Unselected = temporary.of(a.Unselected, b.Unselected)
+		if b.Number = pairs.of(a.Number, b.Number); b.Index != 0 {
+			b.Unselected = pairs.of(a.Unselected, b.Unselected)
 		}
-		out.identities[k] = b
+		out.identities[change] = b
 	}
 	oldRules, newRules, rules := from.byIdentity(), to.byIdentity(), make(map[Rule]struct{})
 	maps.Copy(used, next)
-	for pair, identity := range temporary.numbers {
+	for pair, identity := range pairs.numbers {
 		for policy := range used {
 			own := oldRules[[2]uint32{policy, pair[0]}]
 			if after := newRules[[2]uint32{policy, pair[1]}]; next[policy] && (!left[policy] || maps.Equal(own, after)) {
@@ -86,14 +90,23 @@ type pairs struct {
 	last    uint32
 }
 
-func newPairs(all ...tables) *pairs {
+func newPairs(from, to tables, changes identityChanges) *pairs {
 	p := &pairs{numbers: make(map[[2]uint32]uint32), taken: make(map[uint32]bool)}
-	for _, t := range all {
-		for k := range t.rules {
+	take := func(identity bpfIdentity) { p.taken[identity.Number], p.taken[identity.Unselected] = true, true }
+	for _, rules := range []map[bpfRuleKey]uint32{from.rules, to.rules} {
+		for k := range rules {
 			p.taken[k.Identity] = true
 		}
-		for _, identity := range t.identities {
-			p.taken[identity.Number], p.taken[identity.Unselected] = true, true
+	}
+	for change := range changes {
+		take(change.before)
+	}
+	for _, identity := range to.identities {
+		take(identity)
+	}
+	for _, hosts := range to.hosts {
+		for number := range hosts.Numbers() {
+			p.taken[number] = true
 		}
 	}
 	return p
@@ -111,25 +124,6 @@ func (p *pairs) of(before, after uint32) uint32 {
 		p.numbers[pair] = p.last
 	}
 	return p.numbers[pair]
-}
-
-// longestMatch returns a function that finds the entry of a prefix, or of the longest one that contains it.
-func (t tables) longestMatch() func(bpfPrefixKey) bpfIdentity {
-	var used [scopeBits + 128 + 1]bool // lengths
-	for k := range t.identities {
-		used[k.Prefixlen] = true
-	}
-	return func(k bpfPrefixKey) bpfIdentity {
-		for length, isUsed := range slices.Backward(used[:k.Prefixlen+1]) {
-			if !isUsed {
-				continue
-			}
-			if found, ok := t.identities[prefixKey(k.Scope, netip.PrefixFrom(netip.AddrFrom16(k.Address.Bytes), length-scopeBits))]; ok {
-				return found
-			}
-		}
-		return bpfIdentity{}
-	}
 }
 
 // byIdentity returns the rules by their policy and identity, without these two. It leaves out those for all addresses.

@@ -57,15 +57,17 @@ func TestTransition(t *testing.T) {
 			endpoints[uint32(i)], want[i] = bpfEndpoint{Policy: m[0]}, EndpointPolicy{Policy: m[1]}
 		}
 		var changed []bpfPrefixKey
+		changes, changeOf := make(identityChanges), make(map[bpfPrefixKey]identityChange)
 		for _, i := range random.Perm(len(nested)) {
 			k := prefixKey(0, nested[i])
 			a, had := from.identities[k]
 			if b, has := to.identities[k]; a != b || had != has {
-				changed = append(changed, k)
+				changed, changeOf[k] = append(changed, k), identityChange{before: from.longestMatch()(k), after: to.longestMatch()(k), deleted: !has}
+				changes[changeOf[k]] = append(changes[changeOf[k]], k)
 			}
 		}
-		between := transition(from, to, changed, endpoints, want)
-		now := tables{maps.Clone(from.rules), maps.Clone(from.identities)}
+		between := transition(from, to, changes, endpoints, want)
+		now := tables{rules: maps.Clone(from.rules), identities: maps.Clone(from.identities)}
 		maps.Copy(now.rules, to.rules)
 		maps.Copy(now.rules, between.rules)
 		check := func(side int) {
@@ -80,7 +82,7 @@ func TestTransition(t *testing.T) {
 			}
 		}
 		for _, k := range changed {
-			now.identities[k] = between.identities[k]
+			now.identities[k] = between.identities[changeOf[k]]
 			check(0)
 		}
 		check(1)
