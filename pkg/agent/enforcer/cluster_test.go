@@ -146,7 +146,8 @@ func TestRoomForAdmin(t *testing.T) {
 		for i := range tt.policies {
 			add("large", i, tt.peers, tt.ports)
 		}
-		tables, _, _ := b.compile(map[string]*network{"lan": n})
+		tables, _, found := b.compile(map[string]*network{"lan": n})
+		found.problems(b.source, nil)
 		for index := 1; index <= 1+tt.policies; index++ {
 			e := tables.Endpoints[index]
 			of := func(prefix string) uint32 {

@@ -63,6 +63,14 @@ func split(in policy.Input, peers int) map[string]*part {
 	return parts
 }
 
+// identities returns how many entries the part needs in the table of identities.
+func (p *part) identities() int {
+	if p.denied {
+		return 0
+	}
+	return len(p.Identities) + p.Remote.Len()
+}
+
 // canMute reports whether the part has NetworkPolicies that are not muted.
 func (p *part) canMute() bool {
 	return slices.ContainsFunc(p.input.Policies, func(n *networkingv1.NetworkPolicy) bool { return !p.input.Muted[n.Namespace] })
@@ -202,7 +210,7 @@ func makeRoom(networks map[string]map[string]*part) (muted bool) {
 	identities, rules := 0, 0
 	for network, parts := range networks {
 		for key, p := range parts {
-			identities, rules = identities+len(p.Identities), rules+len(p.Rules)
+			identities, rules = identities+p.identities(), rules+len(p.Rules)
 			all = append(all, placed{p, network, key})
 		}
 	}
@@ -212,7 +220,7 @@ func makeRoom(networks map[string]map[string]*part) (muted bool) {
 		candidates = all
 	}
 	for len(candidates) > 0 && (identities > guard.MaxIdentities || rules > guard.MaxRules) {
-		size := func(p placed) int { return len(p.Identities) }
+		size := func(p placed) int { return p.identities() }
 		if rules > guard.MaxRules {
 			size = func(p placed) int { return len(p.Rules) }
 		}
@@ -220,7 +228,7 @@ func makeRoom(networks map[string]map[string]*part) (muted bool) {
 			return cmp.Or(cmp.Compare(size(a), size(b)), cmp.Compare(a.input.Network, b.input.Network)) // the same at each sync
 		})
 		candidates = slices.DeleteFunc(candidates, func(p placed) bool { return p == largest })
-		identities, rules = identities-len(largest.Identities), rules-len(largest.Rules)
+		identities, rules = identities-largest.identities(), rules-len(largest.Rules)
 		if muted = canMute; muted {
 			mute(networks[largest.network], largest.key)
 			continue
@@ -232,20 +240,20 @@ func makeRoom(networks map[string]map[string]*part) (muted bool) {
 }
 
 // compile returns the tables of package guard, the interfaces that policies isolate, and the policies without effect. If the tables have no room
-// for all policies, the NetworkPolicies of the namespaces that need the most allow nothing.
+// for all policies, the NetworkPolicies of the namespaces that need the most allow nothing. The caller holds the sets; see holdSets.
 func (t *Task) compile(networks map[string]*network) (guard.Policies, []api.Isolation, findings) {
 	all := t.compileAll(networks)
-	for _, e := range all.invalid {
-		t.source.Warn(e)
-	}
 	out := guard.Policies{Identities: make(map[guard.NetworkPrefix]uint32), Rules: make(map[guard.Rule]struct{}), Endpoints: make(map[int]guard.EndpointPolicy)}
-	out.Owners = make(map[guard.NetworkPrefix]guard.Owner)
+	out.Owners, out.Hosts = make(map[guard.NetworkPrefix]guard.Owner), make(map[uint32]guard.Hosts)
 	isolated, found := []api.Isolation{}, findings{invalid: all.invalid}
 	for _, key := range slices.Sorted(maps.Keys(networks)) {
 		for _, p := range all.parts[key] {
 			number := networkNumber(p.input.Network)
 			for prefix, identity := range p.Identities {
 				out.Identities[guard.NetworkPrefix{Network: number, Prefix: prefix}] = identity
+			}
+			if !p.denied {
+				out.Hosts[number] = p.Remote
 			}
 			maps.Copy(out.Rules, p.Rules)
 			t.setOwners(out.Owners, networks[key], p)
@@ -258,6 +266,21 @@ func (t *Task) compile(networks map[string]*network) (guard.Policies, []api.Isol
 		return cmp.Or(cmp.Compare(a.Network, b.Network), cmp.Compare(a.Container, b.Container), cmp.Compare(a.IfName, b.IfName))
 	})
 	return out, isolated, found
+}
+
+// holdSets keeps the address sets of networks as they are, until release is called: the tables have no copy of them.
+func holdSets(networks map[string]*network) (release func()) {
+	held := make(map[*policy.SetStore]func())
+	for _, n := range networks {
+		if sets := n.input.Sets; sets != nil && held[sets] == nil {
+			held[sets] = sets.Hold()
+		}
+	}
+	return func() {
+		for _, release := range held {
+			release()
+		}
+	}
 }
 
 // setOwners adds the guarded containers that have the addresses of local pods, or had them last.

@@ -387,29 +387,39 @@ func (t *Task) enforce(ctx context.Context, now *state.Snapshot, h *rtnl.Handle,
 	if err := errors.Join(errs...); err != nil || pending {
 		return errors.Join(err, openErr)
 	}
+	release := holdSets(networks)
 	tables, isolated, found := t.compile(networks)
-	t.ofPolicies = found.problems(t.source, now.Cluster.Networks)
-	tables.Seed, tables.Services = true, t.servicePrefixes(now)
-	if set := now.Cluster.ServiceAddresses; set != nil {
-		tables.ClusterIPs = set.ServiceCIDRs
-	}
+	var g *guard.Guard
 	if loaded {
-		g, err := guard.Open(ctx, t.Ledger.RunDir())
-		if err != nil {
-			return err
+		if g, err = guard.Open(ctx, t.Ledger.RunDir()); err == nil {
+			defer g.Close()
+			err = t.write(g, now, tables)
 		}
-		defer g.Close()
-		err = g.SetPolicies(tables, t.written)
-		if t.written = &tables; err != nil {
-			t.written = nil
-		}
-		if err := errors.Join(err, t.seed(g, attachments, indexes)); err != nil {
-			return err
-		}
+	}
+	release()
+	t.ofPolicies = found.problems(t.source, now.Cluster.Networks)
+	if g != nil {
+		err = errors.Join(err, t.seed(g, attachments, indexes))
+	}
+	if err != nil {
+		return err
 	}
 	t.result.Isolations, t.inForce = isolated, true
 	t.releaseNumbers()
 	return t.setOpenNetworks(open)
+}
+
+// write adds the addresses of Services to the tables, and writes what has changed.
+func (t *Task) write(g *guard.Guard, now *state.Snapshot, tables guard.Policies) error {
+	tables.Seed, tables.Services = true, t.servicePrefixes(now)
+	if set := now.Cluster.ServiceAddresses; set != nil {
+		tables.ClusterIPs = set.ServiceCIDRs
+	}
+	err := g.SetPolicies(tables, t.written)
+	if t.written = &tables; err != nil {
+		t.written = nil
+	}
+	return err
 }
 
 // servicePrefixes returns guard.Policies.Services. A tenant may give a Service the address of a link without guard.

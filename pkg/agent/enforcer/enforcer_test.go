@@ -55,8 +55,9 @@ type source struct {
 	policies map[string][]*networkingv1.NetworkPolicy
 	cluster  []*cnp.ClusterNetworkPolicy // of all networks
 	pods     map[string][]policy.Pod
-	err      error           // of Pods
-	warned   map[string]bool // namespaces of invalid policies
+	sets     *policy.SetStore // nil: there are no other hosts
+	err      error            // of Pods
+	warned   map[string]bool  // namespaces of invalid policies
 	unsynced atomic.Bool
 }
 
@@ -95,7 +96,7 @@ func (s *source) Input(network string, primary bool) (policy.Input, error) {
 		key += ", secondary"
 	}
 	return policy.Input{Network: network, Policies: s.policies[key], ClusterPolicies: s.cluster, Pods: s.pods[network],
-		Namespaces: map[string]map[string]string{"default": nil}, Sets: policy.NewResolver(nil, nil)}, nil
+		Namespaces: map[string]map[string]string{"default": nil}, Sets: s.sets, PlainHost: s.sets == nil}, nil
 }
 
 // onlyFromWeb isolates app=db, which app=web can reach.
@@ -324,8 +325,10 @@ func TestSync(t *testing.T) {
 			g.Set(b.h, guard.Endpoint{Index: index("web"), MAC: []byte{2, 0, 0, 0, 0, 2}, Addresses: []netip.Prefix{netip.PrefixFrom(web, 24)}, AwaitPolicy: true}))
 	})
 	b.policies = map[string][]*networkingv1.NetworkPolicy{"lan": onlyFromWeb()}
-	if err := b.syncNow(); err != nil {
-		t.Fatal(err)
+	for _, b.err = range []error{policy.ErrPending, nil} { // the first leaves the tables alone, and the agent unready
+		if err := b.syncNow(); err != nil || b.result.InForce != (b.err == nil) || (b.written != nil) != (b.err == nil) {
+			t.Fatalf("after %v of the source: in force: %t; error: %v", b.err, b.result.InForce, err)
+		}
 	}
 	withGuard(func(g *guard.Guard) error {
 		for name, want := range map[string]guard.State{
@@ -652,11 +655,12 @@ func TestTooManyEntries(t *testing.T) {
 		for i := range tt.policies {
 			add("large", i, tt.peers, tt.ports)
 		}
-		var remote []policy.Pod
+		var members []policy.Member
 		for i := range tt.pods {
-			remote = append(remote, policy.Pod{Name: types.NamespacedName{Namespace: "large"}, Addresses: []netip.Addr{netip.AddrFrom16([16]byte{0xfd, 13: byte(i >> 16), 14: byte(i >> 8), 15: byte(i)})}})
+			members = append(members, remotePod(i)[1]) // outside the ipBlocks
 		}
-		n.input.Sets = policy.NewResolver(nil, remote)
+		n.input.Sets = new(policy.SetStore)
+		n.input.Sets.Apply(policy.SetChange{Name: "namespace large, pods ()", Whole: true, Added: slices.Values(members)})
 		tables, isolated, found := b.compile(map[string]*network{"lan": n})
 		if got := fmt.Sprint(found.problems(b.source, nil)); strings.Contains(got, "the containers that it selects have no connections") != tt.denied {
 			t.Errorf("%s: the problems are %s", tt.name, got)
@@ -665,7 +669,11 @@ func TestTooManyEntries(t *testing.T) {
 		for r := range tables.Rules {
 			rules[r.Policy]++
 		}
-		if len(tables.Rules) > guard.MaxRules || len(isolated) != 1+tt.policies {
+		remote := 0
+		for _, hosts := range tables.Hosts {
+			remote += hosts.Len()
+		}
+		if len(tables.Rules) > guard.MaxRules || remote != tt.pods || len(isolated) != 1+tt.policies {
 			t.Errorf("%s: %d rules, %d identities, %d isolated pods", tt.name, len(tables.Rules), len(tables.Identities), len(isolated))
 		}
 		if n := rules[tables.Endpoints[1].Policy]; n != 2 || b.source.warned["shop"] {

@@ -171,8 +171,7 @@ func (s *Files) byFullID(all []containerd.Container) (out map[string]containerd.
 
 // Input returns the policies of a network, and the containers on it, as they were when Pods was called.
 func (s *Files) Input(network string, _ bool) (policy.Input, error) {
-	in := policy.Input{Network: network, Namespaces: s.namespaces, Pods: slices.Collect(maps.Values(s.pods[network])), PlainHost: true,
-		Sets: policy.NewResolver(nil, nil)} // selectors select containers of this host alone
+	in := policy.Input{Network: network, Namespaces: s.namespaces, Pods: slices.Collect(maps.Values(s.pods[network])), PlainHost: true}
 	for _, p := range s.policies {
 		if names, ok := networksOf(p.GetAnnotations()); ok && !slices.Contains(names, network) {
 			continue

@@ -63,6 +63,7 @@ func (f *findings) addUnguarded(n *network, in policy.Input, isolating map[types
 func (f findings) problems(source Source, networks []datastore.Network) []api.Problem {
 	out := state.Status{Problems: slices.Clone(source.Problems())}
 	for _, e := range f.invalid {
+		source.Warn(e)
 		out.Problem("InvalidPolicy", e.Error(), "until this is corrected, "+e.Effect("containers"))
 	}
 	for key, pods := range f.unguarded {
@@ -121,6 +122,7 @@ func (t *Task) checkLocal(ctx context.Context, now *state.Snapshot) error {
 		if err != nil {
 			return err
 		}
+		in.Sets = nil                              // they do not decide which pods a policy selects
 		out, _ := new(policy.Compiler).Compile(in) // without guard, an invalid policy has no more effect than a valid one
 		found.addUnguarded(n, in, out.Isolating)
 	}

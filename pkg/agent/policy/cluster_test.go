@@ -25,7 +25,7 @@ const (
 )
 
 // tieredInput is testInput with ClusterNetworkPolicies, and with the pod client on another node.
-func tieredInput(t *testing.T, cluster []string, policies ...string) Input {
+func tieredInput(t *testing.T, cluster []string, policies ...string) world {
 	t.Helper()
 	in := testInput(t, policies...)
 	sets := NewResolver(in.Namespaces, in.Pods[2:3])
@@ -42,7 +42,7 @@ func tieredInput(t *testing.T, cluster []string, policies ...string) Input {
 }
 
 // wantConnections checks connections, which are denied if they begin with "!".
-func wantConnections(t *testing.T, name string, in Input, allows func(flow) bool, want ...string) {
+func wantConnections(t *testing.T, name string, in world, allows func(flow) bool, want ...string) {
 	t.Helper()
 	for _, text := range want {
 		if text, denied := strings.CutPrefix(text, "!"); connect(t, in, text, allows) == denied {
@@ -95,7 +95,7 @@ func TestTiers(t *testing.T) {
 			[]string{"!client > web:53/UDP", "client > web:53/TCP", "client > db:53/UDP", "!web > client:8081/TCP", "web > client:80/TCP"}},
 	} {
 		in := tieredInput(t, tt.cluster, tt.policies...)
-		out, errs := new(Compiler).Compile(in)
+		out, errs := compileIn(new(Compiler), in)
 		if len(errs) > 0 {
 			t.Errorf("%s: %v", tt.name, errs)
 		}
@@ -123,7 +123,7 @@ func TestUnenforceable(t *testing.T) {
 		for action, others := range map[string]string{"Accept": "", "Deny": "!", "Pass": "!"} {
 			in := tieredInput(t, []string{admin + `egress: [{action: Accept, to: [{networks: [10.9.0.0/16]}]}, {action: ` + action + `, ` + rule + `},
 				{action: Deny, to: ` + office + `}]}`})
-			out, errs := new(Compiler).Compile(in)
+			out, errs := compileIn(new(Compiler), in)
 			if len(errs) != 1 || !strings.HasPrefix(errs[0].Error(), "policy ClusterNetworkPolicy/cluster0: spec.egress[1]."+at+": ") {
 				t.Errorf("%s: the error is %v, want one about %s", rule, errs, at)
 			}
@@ -139,7 +139,7 @@ func TestUnclearSubject(t *testing.T) {
 	for _, subject := range []string{`{}`, `{namespaces: {matchExpressions: [{key: a, operator: in}]}}`} {
 		in := tieredInput(t, []string{`{tier: Admin, subject: ` + subject + `, egress: [{action: Accept, to: [{networks: [0.0.0.0/0]}]},
 			{action: Pass, to: [{networks: [10.9.0.0/16]}]}]}`})
-		out, errs := new(Compiler).Compile(in)
+		out, errs := compileIn(new(Compiler), in)
 		if len(errs) != 1 || !strings.Contains(errs[0].Error(), "spec.subject") {
 			t.Errorf("%s: the error is %v", subject, errs)
 		}
@@ -159,7 +159,7 @@ func TestUnknownSets(t *testing.T) {
 	} {
 		in := tieredInput(t, []string{admin + `egress: [` + rules})
 		in.Sets = nil
-		out, _ := new(Compiler).Compile(in)
+		out, _ := compileIn(new(Compiler), in)
 		wantConnections(t, rules, in, newTables(out).allows, want...)
 		if diff := cmp.Diff([]string{"namespaces (team=blue), pods ()"}, out.Sets); diff != "" {
 			t.Errorf("sets (-want +got):\n%s", diff)
@@ -188,7 +188,7 @@ func TestTenantCannotSwitchOff(t *testing.T) {
 	} {
 		in := tieredInput(t, []string{admin + `ingress: [{action: Accept, from: ` + office + `, ` + tcp80 + `}], egress: [{action: Deny, to: ` + office + `}]}`,
 			base + `egress: [{action: Deny, to: [{networks: [10.9.0.0/16]}]}]}`}, policies...)
-		out, errs := new(Compiler).Compile(in)
+		out, errs := compileIn(new(Compiler), in)
 		if len(errs) != len(policies) || errs[0].Policy != in.Policies[0] || out.Starved > 0 {
 			t.Errorf("%s: %d pods without rules; errors: %.300v", name, out.Starved, errs)
 		}
@@ -205,7 +205,7 @@ func TestTooLargeForAdmin(t *testing.T) {
 		to := &in.ClusterPolicies[i%2].Spec.Egress[0].To[0]
 		to.Networks = append(to.Networks, cnp.CIDR(fmt.Sprintf("172.17.%d.%d/32", i>>8, i&255)))
 	}
-	out, errs := new(Compiler).Compile(in)
+	out, errs := compileIn(new(Compiler), in)
 	if len(errs) != 1 || errs[0].Policy != in.ClusterPolicies[0] || out.Starved != 2 || len(out.Rules) > 0 {
 		t.Errorf("%d rules, %d pods without; errors: %v", len(out.Rules), out.Starved, errs)
 	}
@@ -225,7 +225,7 @@ func TestTieredServices(t *testing.T) {
 		in := tieredInput(t, []string{admin + `egress: [` + rules + `]}`})
 		in.Services = []Service{{Addresses: []netip.Addr{netip.MustParseAddr(addresses["service"])}, Ports: []ServicePort{
 			{corev1.ProtocolTCP, 80, []netip.AddrPort{at("db")}}, {corev1.ProtocolTCP, 81, []netip.AddrPort{at("db"), at("client")}}}}}
-		out, _ := new(Compiler).Compile(in)
+		out, _ := compileIn(new(Compiler), in)
 		wantConnections(t, rules, in, newTables(out).allows, "web > service:80/TCP", "!web > service:81/TCP")
 	}
 }
@@ -234,7 +234,7 @@ func TestTieredServices(t *testing.T) {
 func TestTieredNames(t *testing.T) {
 	t.Parallel()
 	const rules = `ingress: [{action: Deny, from: ` + office + `}, {action: Deny, from: ` + allPods + `}]}`
-	out, _ := new(Compiler).Compile(tieredInput(t, []string{admin + rules, base + rules}, `{podSelector: {matchLabels: {app: web}}}`))
+	out, _ := compileIn(new(Compiler), tieredInput(t, []string{admin + rules, base + rules}, `{podSelector: {matchLabels: {app: web}}}`))
 	want := map[types.NamespacedName]Names{
 		{Namespace: "shop", Name: "web"}: {Ingress: []string{"ClusterNetworkPolicy/cluster0", "shop/policy0"}},
 		{Namespace: "shop", Name: "db"}:  {Ingress: []string{"ClusterNetworkPolicy/cluster0", "ClusterNetworkPolicy/cluster1"}},

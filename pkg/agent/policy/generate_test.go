@@ -134,8 +134,8 @@ var (
 		return services
 	})
 
-	anyInput = rapid.Custom(func(t *rapid.T) Input {
-		in := Input{Network: "lan", Namespaces: make(map[string]map[string]string), Policies: rapid.SliceOfN(anyPolicy, 1, 8).Draw(t, "policies")}
+	anyInput = rapid.Custom(func(t *rapid.T) world {
+		in := world{Input: Input{Network: "lan", Namespaces: make(map[string]map[string]string), Policies: rapid.SliceOfN(anyPolicy, 1, 8).Draw(t, "policies")}}
 		for _, name := range []string{"red", "green", "blue"} {
 			in.Namespaces[name] = labelSets.Draw(t, name)
 		}
@@ -219,7 +219,7 @@ var (
 	anyClusterPolicies = rapid.SliceOfNDistinct(anyClusterPolicy, 1, 5, (*cnp.ClusterNetworkPolicy).GetName)
 
 	// anyTiers also has ClusterNetworkPolicies. Now and then, its sets are not known.
-	anyTiers = rapid.Custom(func(t *rapid.T) Input {
+	anyTiers = rapid.Custom(func(t *rapid.T) world {
 		in := anyInput.Draw(t, "input")
 		in.ClusterPolicies = anyClusterPolicies.Draw(t, "tiers")
 		if rapid.IntRange(0, 5).Draw(t, "sets") == 3 {
@@ -232,7 +232,7 @@ var (
 )
 
 // withRemote sets the pods of other nodes, and two nodes.
-func withRemote(in Input, pods []Pod) Input {
+func withRemote(in world, pods []Pod) world {
 	sets := NewResolver(in.Namespaces, pods)
 	sets.Nodes = []Node{{Labels: map[string]string{"app": "a"}, Addresses: []netip.Addr{netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("fd00::1")}},
 		{Addresses: []netip.Addr{netip.MustParseAddr("10.9.0.1")}}}
@@ -248,7 +248,7 @@ func numbered(pod Pod, i int) Pod {
 }
 
 // flows calls visit for flows between each local pod and all pods and Services, and between it and other addresses.
-func flows(in Input, visit func(flow)) {
+func flows(in world, visit func(flow)) {
 	remotes := []netip.Addr{netip.MustParseAddr("10.0.0.7"), netip.MustParseAddr("10.9.0.1"), netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("203.0.113.1"),
 		netip.MustParseAddr("2001:db8::7"), netip.MustParseAddr("2001:db8:1::1"), netip.MustParseAddr("fd00::1")}
 	for _, pod := range slices.Concat(in.Pods, remotePods(in)) {
@@ -261,7 +261,7 @@ func flows(in Input, visit func(flow)) {
 }
 
 // flowsWith calls visit for flows between each local pod and some addresses.
-func flowsWith(in Input, remotes []netip.Addr, visit func(flow)) {
+func flowsWith(in world, remotes []netip.Addr, visit func(flow)) {
 	for i := range in.Pods {
 		for _, remote := range remotes {
 			for _, egress := range []bool{false, true} {
@@ -283,7 +283,7 @@ func TestGenerated(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		in := anyInput.Draw(t, "input")
 		var c Compiler
-		out, errs := c.Compile(in)
+		out, errs := compileIn(&c, in)
 		if len(errs) > 0 {
 			t.Fatal(errs)
 		}
@@ -314,7 +314,7 @@ func TestGeneratedTiers(t *testing.T) {
 	for sets := 0; sets < 1000 && !t.Failed(); {
 		rapid.Check(t, func(t *rapid.T) {
 			in := anyTiers.Draw(t, "input")
-			out, _ := new(Compiler).Compile(in)
+			out, _ := compileIn(new(Compiler), in)
 			got, want, n := newTables(out), specification{in}, rapid.IntRange(0, 2).Draw(t, "third of the flows")
 			flows(in, func(f flow) {
 				if n++; n%3 != 0 {
@@ -346,7 +346,7 @@ func TestUnselected(t *testing.T) {
 	lost, kept := 0, 0
 	rapid.Check(t, func(t *rapid.T) {
 		in := anyInputOrTiers.Draw(t, "input")
-		out, _ := new(Compiler).Compile(in)
+		out, _ := compileIn(new(Compiler), in)
 		before, entries := newTables(out), 0
 		for i, pod := range in.Pods {
 			if pod.HostNetwork {
@@ -389,10 +389,10 @@ func TestNumbers(t *testing.T) {
 		in := anyInputOrTiers.Draw(t, "input")
 		in = withRemote(in, remotePods(in))
 		var c Compiler
-		last, _ := c.Compile(in)
+		last, _ := compileIn(&c, in)
 		next := 12
 		compile := func() Output {
-			out, _ := c.Compile(in)
+			out, _ := compileIn(&c, in)
 			if diff := cmp.Diff(last.common(out), out.common(last)); diff != "" {
 				t.Fatalf("the rules of a policy and an identity have changed (-last +now):\n%s", diff)
 			}
@@ -451,7 +451,7 @@ func TestNumbers(t *testing.T) {
 				if diff := cmp.Diff(last, compile(), cmpPrefix); diff != "" {
 					t.Fatalf("the same input has another output (-last +now):\n%s", diff)
 				}
-				if out, _ := new(Compiler).Compile(in); !cmp.Equal(last, out, cmpPrefix) {
+				if out, _ := compileIn(new(Compiler), in); !cmp.Equal(last, out, cmpPrefix) {
 					t.Fatal("another Compiler has another output")
 				}
 			},
@@ -466,7 +466,7 @@ func TestUpdate(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		in := anyInputOrTiers.Draw(t, "input")
 		var c Compiler
-		before, _ := c.Compile(in)
+		before, _ := compileIn(&c, in)
 		switch rapid.IntRange(0, 3).Draw(t, "change") {
 		case 2:
 			in.ClusterPolicies = anyClusterPolicies.Draw(t, "new tiers")
@@ -483,7 +483,7 @@ func TestUpdate(t *testing.T) {
 			}
 			in = withRemote(in, remote)
 		}
-		after, _ := c.Compile(in)
+		after, _ := compileIn(&c, in)
 
 		now := Output{Identities: maps.Clone(before.Identities), Rules: maps.Clone(before.Rules), Endpoints: maps.Clone(before.Endpoints)}
 		allowedBefore, allowedAfter := newTables(before).allows, newTables(after).allows

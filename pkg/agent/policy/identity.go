@@ -43,8 +43,8 @@ func (t trie) at(p netip.Prefix) *change {
 	return c
 }
 
-// place adds the prefixes of a peer. sets has the members of each set, and local the addresses of local pods.
-func (t trie) place(p *peer, sets map[string][]Member, local map[netip.Addr]bool, sources map[netip.Addr][]netip.Addr) {
+// place adds the prefixes of a peer. pods are the local ones, and local their addresses.
+func (t trie) place(p *peer, pods *Resolver, local map[netip.Addr]bool, sources map[netip.Addr][]netip.Addr) {
 	index := uint32(p.index)
 	enter := func(prefix netip.Prefix, port uint16) {
 		c := t.at(prefix)
@@ -56,9 +56,16 @@ func (t trie) place(p *peer, sets map[string][]Member, local map[netip.Addr]bool
 	}
 	switch {
 	case p.set != nil:
-		for _, m := range sets[p.set.Name] {
-			if !p.cidr.IsValid() || p.contains(m.Addr) {
+		members, _ := pods.Members(p.set)
+		for _, m := range members {
+			if p.spans(hostPrefix(m.Addr)) {
 				enter(hostPrefix(m.Addr), m.Port)
+			}
+		}
+		if p.cidr.IsValid() { // no cell may lie on both sides of a border of the ipBlock
+			t.at(p.cidr)
+			for _, e := range p.except {
+				t.at(e)
 			}
 		}
 	case p.isRemote():
@@ -82,8 +89,49 @@ func (t trie) place(p *peer, sets map[string][]Member, local map[netip.Addr]bool
 
 func hostPrefix(addr netip.Addr) netip.Prefix { return netip.PrefixFrom(addr, addr.BitLen()) }
 
-// members returns the prefixes, and the peers that contain each. Both are sorted.
-func (t trie) members() ([]netip.Prefix, map[netip.Prefix][]member) {
+// placeRemote adds the memberships of the remote addresses that have prefixes of their own, and returns all addresses that the trie
+// decides about. Local pods alone decide about theirs: a set may still have one from its former owner.
+func (t trie) placeRemote(sets remoteSets, local map[netip.Addr]bool) map[netip.Addr]bool {
+	own := maps.Clone(local)
+	for p, c := range t {
+		if p.IsSingleIP() && !local[p.Addr()] {
+			own[p.Addr()], c.enter = true, append(c.enter, sets.members(cell{sets.store.classOf(p.Addr()), p})...)
+		}
+	}
+	return own
+}
+
+// remoteSets has the peers of each set of a store, by its id.
+type remoteSets struct {
+	store *SetStore
+	peers map[uint32][]*peer
+}
+
+func newRemoteSets(store *SetStore, peers []*peer) remoteSets {
+	s := remoteSets{store, make(map[uint32][]*peer)}
+	for _, p := range peers {
+		if p.set != nil {
+			id := store.ids[p.set.Name]
+			s.peers[id] = append(s.peers[id], p)
+		}
+	}
+	return s
+}
+
+// members returns the peers that contain a cell by their sets.
+func (s remoteSets) members(c cell) (members []member) {
+	for _, m := range c.class.memberships() {
+		for _, p := range s.peers[m.set] {
+			if p.spans(c.subnet) {
+				members = append(members, member{uint32(p.index), m.port})
+			}
+		}
+	}
+	return members
+}
+
+// members returns the prefixes, and the peers that contain each. Both are sorted. subnets are the prefixes with more than one address.
+func (t trie) members() (prefixes []netip.Prefix, sets map[netip.Prefix][]member, subnets prefixSet) {
 	// If IPv4 addresses are mapped to IPv6, ::/0 contains them; the ipBlock does not.
 	mapped := netip.AddrFrom16([16]byte{10: 0xff, 11: 0xff})
 	for p := range t {
@@ -92,36 +140,23 @@ func (t trie) members() ([]netip.Prefix, map[netip.Prefix][]member) {
 			break
 		}
 	}
-	prefixes := slices.SortedFunc(maps.Keys(t), func(a, b netip.Prefix) int {
+	prefixes = slices.SortedFunc(maps.Keys(t), func(a, b netip.Prefix) int {
 		return cmp.Or(cmp.Compare(a.Bits(), b.Bits()), a.Addr().Compare(b.Addr()))
 	})
-	sets := make(map[netip.Prefix][]member, len(t))
-	var lengths []int // of prefixes so far, ascending
+	sets, subnets = make(map[netip.Prefix][]member, len(t)), prefixSet{all: make(map[netip.Prefix]bool)}
 	for _, p := range prefixes {
 		set := slices.Clone(t[p].enter)
-		for _, m := range parentSet(sets, lengths, p) {
+		for _, m := range sets[subnets.longest(p)] {
 			if !slices.Contains(t[p].leave, m.peer) {
 				set = append(set, m)
 			}
 		}
 		slices.SortFunc(set, member.compare)
-		sets[p] = slices.Compact(set)
-		if len(lengths) == 0 || lengths[len(lengths)-1] != p.Bits() {
-			lengths = append(lengths, p.Bits())
+		if sets[p] = slices.Compact(set); !p.IsSingleIP() {
+			subnets.add(p)
 		}
 	}
-	return prefixes, sets
-}
-
-// parentSet returns the set of the longest prefix that contains p. sets has no prefixes longer than p, and lengths those of all.
-func parentSet(sets map[netip.Prefix][]member, lengths []int, p netip.Prefix) []member {
-	for _, bits := range slices.Backward(lengths) {
-		parent, _ := p.Addr().Prefix(bits)
-		if set, ok := sets[parent]; ok {
-			return set
-		}
-	}
-	return nil
+	return prefixes, sets, subnets
 }
 
 // identities gives each set of peers a number.
@@ -165,6 +200,17 @@ func (ids *identities) ofPrefixes(prefixes []netip.Prefix, members map[netip.Pre
 		out[p] = ids.of(members[p])
 	}
 	return out
+}
+
+// ofCell returns the identity of a cell; 0 if no peer names one of its sets, so that its subnet decides.
+func (ids *identities) ofCell(c cell, sets remoteSets, members map[netip.Prefix][]member) uint32 {
+	set := sets.members(c)
+	if len(set) == 0 {
+		return 0
+	}
+	set = append(set, members[c.subnet]...)
+	slices.SortFunc(set, member.compare)
+	return ids.of(set)
 }
 
 // ofUnselected returns Output.Unselected. local are the addresses of local pods.

@@ -3,6 +3,7 @@ package policy
 import (
 	"cmp"
 	"encoding/binary"
+	"maps"
 	"net/netip"
 	"slices"
 
@@ -13,6 +14,58 @@ import (
 	utilnet "k8s.io/utils/net"
 	cnp "sigs.k8s.io/network-policy-api/apis/v1beta1"
 )
+
+// world is an Input with the pods and nodes from which a controller computes its sets.
+type world struct {
+	Input
+	// Sets is nil if no set is known.
+	Sets *Resolver
+}
+
+// namedSets returns the sets that the policies name, whether or not they select a local pod.
+func (w world) namedSets() map[string]*Set {
+	peers, sets := make(peerSet), make(map[string]*Set)
+	for _, p := range w.Policies {
+		parseSpec(p, w.PeerNetworks[p], peers)
+	}
+	parseCluster(w.Input, peers)
+	for _, p := range peers {
+		if p.set != nil {
+			sets[p.set.Name] = p.set
+		}
+	}
+	return sets
+}
+
+// withStore returns the Input with a new store.
+func (w world) withStore() Input {
+	in := w.Input
+	if in.Sets = new(SetStore); w.Sets == nil {
+		return in
+	}
+	for name, set := range w.namedSets() {
+		members, known := w.Sets.Members(set)
+		in.Sets.Apply(SetChange{Name: name, Whole: known, Added: slices.Values(members)})
+	}
+	return in
+}
+
+// compileIn compiles a world, and returns all identities in Output.Identities.
+func compileIn(c *Compiler, w world) (Output, []*PolicyError) {
+	out, errs := c.Compile(w.withStore())
+	return flat(out), errs
+}
+
+// flat returns an output with the identities of Remote among the others.
+func flat(out Output) Output {
+	all := make(map[netip.Prefix]uint32)
+	for addr := range out.Remote.All() {
+		all[hostPrefix(addr)] = out.Remote.Identity(addr)
+	}
+	maps.Copy(all, out.Identities)
+	out.Identities, out.Remote = all, nil
+	return out
+}
 
 // flow is a new flow of a local pod, as that pod's end of the network sees it.
 type flow struct {
@@ -118,7 +171,7 @@ func (t *tables) allows(f flow) bool {
 }
 
 // specification decides about flows as the references of NetworkPolicy v1 and ClusterNetworkPolicy v1beta1 say, by a look at everything.
-type specification struct{ Input }
+type specification struct{ world }
 
 // allows decides about a flow to a Service with endpoints by these: flows to each have to be allowed.
 func (s specification) allows(f flow) bool {
@@ -213,8 +266,8 @@ func (s specification) rule(r cnp.ClusterNetworkPolicyEgressRule, f flow, destin
 		for _, cidr := range to.Networks {
 			matches = matches || netip.MustParsePrefix(string(cidr)).Contains(f.remote)
 		}
-		if sets, known := s.Sets.(*Resolver); known && to.Nodes != nil {
-			for _, node := range sets.Nodes {
+		if s.Sets != nil && to.Nodes != nil {
+			for _, node := range s.Sets.Nodes {
 				matches = matches || selects(to.Nodes, node.Labels) && slices.Contains(node.Addresses, f.remote)
 			}
 		}
@@ -289,16 +342,16 @@ func (s specification) namespaced(f flow) (allowed, isolated bool) {
 }
 
 // remotePods returns the pods of other nodes.
-func remotePods(in Input) []Pod {
-	if sets, ok := in.Sets.(*Resolver); ok {
-		return sets.pods
+func remotePods(in world) []Pod {
+	if in.Sets != nil {
+		return in.Sets.pods
 	}
 	return nil
 }
 
 // podsAt returns the pod that has an address, or none.
 func (s specification) podsAt(addr netip.Addr) (pods []Pod) {
-	for _, list := range [][]Pod{s.Pods, remotePods(s.Input)} {
+	for _, list := range [][]Pod{s.Pods, remotePods(s.world)} {
 		for _, pod := range list {
 			if !pod.HostNetwork && slices.Contains(pod.Addresses, addr) {
 				pods = append(pods, pod)

@@ -20,6 +20,7 @@ type numbers struct {
 func (c *Compiler) begin(network string) *numbers {
 	if c.taken == nil {
 		c.taken, c.numbers = make(map[uint32]bool), make(map[string]map[digest]uint32)
+		c.last = make(map[string]*compilation)
 	}
 	return &numbers{network: network, taken: c.taken, last: c.numbers[network], next: make(map[digest]uint32)}
 }

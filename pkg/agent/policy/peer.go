@@ -48,6 +48,12 @@ func (p *peer) contains(addr netip.Addr) bool {
 	return p.cidr.Contains(addr) && !slices.ContainsFunc(p.except, func(e netip.Prefix) bool { return e.Contains(addr) })
 }
 
+// spans reports whether the peer has no ipBlock, or one that has all of a prefix. The prefix may be the zero value.
+func (p *peer) spans(prefix netip.Prefix) bool {
+	within := func(outer netip.Prefix) bool { return outer.Bits() <= prefix.Bits() && outer.Contains(prefix.Addr()) }
+	return !p.cidr.IsValid() || within(p.cidr) && !slices.ContainsFunc(p.except, within)
+}
+
 // peerSet has each peer once, by key.
 type peerSet map[string]*peer
 

@@ -19,9 +19,16 @@
 //
 // # Address sets
 //
-// The compiler sees the pods of its own node. Of all others it knows only the address sets that its peers name: it asks [Sets] for
-// each [Set], and a [Resolver] computes one from all pods and namespaces. A set that is not known matches only local pods in a rule
+// The compiler sees the pods of its own node. Of all others it knows only the address sets that its peers name: a [SetStore] has
+// each [Set], as a [Resolver] has computed it from all pods and namespaces. A set that is not known matches only local pods in a rule
 // that admits. In a Deny or Pass rule it also matches every remote address, which the rule then denies.
+//
+// Sets may have all pods of the cluster, so the compiler does not look at their members. The store gives each address a class, which
+// stands for the sets that contain it. The addresses of a class in the same subnet of the ipBlocks form a cell: 10.1.0.5 and 10.9.0.7
+// above have one class, and are in two cells. The compiler counts the addresses of each cell, and gives an identity to each cell that
+// has any. It follows the changes of the store to keep its counts, and walks all addresses only if the subnets change, or thousands of
+// members at once. [Remote] finds the identity of an address by its cell, and tells which addresses have got another. So rules
+// are compiled again only if a cell gets its first address or loses its last, or if the member is a local pod or behind a Service.
 //
 // # Tiers
 //
@@ -97,12 +104,12 @@ type Input struct {
 	// Pods of this node. Omit those that have ended, because other pods may have their addresses by now.
 	Pods []Pod
 	// Sets has the pods of other nodes, and the nodes. If it is nil, no set is known.
-	Sets Sets
+	Sets *SetStore
 	// Serves may be nil. Else only the pods of the namespaces for which it is true get endpoints; the others are just peers.
 	Serves func(namespace string) bool
 	// Muted are the namespaces whose NetworkPolicies isolate, but allow nothing.
 	Muted map[string]bool
-	// PlainHost: there is no Kubernetes, and so there are no nodes and no names of ports.
+	// PlainHost: there is no Kubernetes, and so there are no nodes and no names of ports. Selectors select local pods alone.
 	PlainHost bool
 	// Services that pods reach by this network.
 	Services []Service
@@ -148,6 +155,9 @@ type Output struct {
 	// prefix if the peers of shorter prefixes do not contain it. The prefixes can be keys of one table in which IPv4 addresses are
 	// mapped to IPv6 (::ffff:0:0/96).
 	Identities map[netip.Prefix]uint32
+	// Remote has further prefixes of that table: the single addresses of the members of sets. Where both have an address, Identities
+	// decides.
+	Remote *Remote
 	// Unselected has each address of a local pod that is in Identities, with the identity that it has once the pod is
 	// gone: that of the ipBlocks that contain it, or 0. So the next owner of the address inherits nothing from the pod,
 	// also while no agent runs. Rules has the rules of these identities, too.
@@ -210,12 +220,40 @@ type Compiler struct {
 	taken map[uint32]bool
 	// numbers in use, by network.
 	numbers map[string]map[digest]uint32
+	// last has the last compilation of each network with policies.
+	last map[string]*compilation
+	// noSets takes the place of an Input.Sets that is nil.
+	noSets SetStore
 }
 
 // Compile returns the tables of a network, and the policies that are invalid. The same input has the same output, also from another
 // Compiler, unless two of some four billion numbers collide: an agent that restarts finds its tables as they should be. To release
 // the numbers of a network that was removed, compile it without policies.
+//
+// If nothing but members of sets has changed since the last call for the network, Compile mostly returns the same again, with another
+// Remote. So the caller must change neither the results nor what the input points to.
+// Input.Sets must not change while Compile runs and Output.Remote is read; see SetStore.Hold.
 func (c *Compiler) Compile(in Input) (Output, []*PolicyError) {
+	if in.Sets == nil || !in.HasPolicies() {
+		in.Sets = &c.noSets
+	}
+	now, last := in.fingerprint(), c.last[in.Network]
+	if last == nil || !last.follow(in.Sets, now) {
+		var counted census
+		if last != nil {
+			counted = last.output.Remote.census
+		}
+		last = &compilation{input: now}
+		last.output, last.invalid = c.compile(in, counted)
+	}
+	if c.last[in.Network] = last; !in.HasPolicies() {
+		delete(c.last, in.Network)
+	}
+	return last.output, last.invalid
+}
+
+// compile takes the last census of the network, or the zero value.
+func (c *Compiler) compile(in Input, counted census) (Output, []*PolicyError) {
 	known := make(peerSet)
 	specs := make([]*spec, len(in.Policies))
 	invalid := slices.Clone(in.Invalid)
@@ -230,7 +268,7 @@ func (c *Compiler) Compile(in Input) (Output, []*PolicyError) {
 	local := NewResolver(in.Namespaces, in.Pods)
 	selected, used := selectLocal(in, local, specs, cluster)
 	addresses := local.addresses()
-	sets := readSets(in.Sets, local, addresses, used)
+	names := markUnknown(in, used)
 	for _, s := range cluster {
 		s.denyUnknown(used)
 	}
@@ -240,13 +278,16 @@ func (c *Compiler) Compile(in Input) (Output, []*PolicyError) {
 	defer c.end(numbers)
 	table := make(trie)
 	for _, p := range peers {
-		table.place(p, sets, addresses, in.Sources)
+		table.place(p, local, addresses, in.Sources)
 	}
-	out := Output{Sets: slices.Sorted(maps.Keys(sets)), Endpoints: make(map[types.NamespacedName]Endpoint, len(selected)),
+	sets := newRemoteSets(in.Sets, peers)
+	hidden := table.placeRemote(sets, addresses)
+	out := Output{Sets: names, Endpoints: make(map[types.NamespacedName]Endpoint, len(selected)),
 		Isolating: make(map[types.NamespacedName]Names, len(selected))}
-	prefixes, members := table.members()
+	prefixes, members, subnets := table.members()
 	ids := newIdentities(peers, numbers)
 	out.Identities, out.Unselected = ids.ofPrefixes(prefixes, members), ids.ofUnselected(members, addresses)
+	out.Remote = newRemote(counted.next(in.Sets, subnets), hidden, func(at cell) uint32 { return ids.ofCell(at, sets, members) })
 	for _, s := range selected {
 		out.Isolating[s.pod.Name] = s.names(in)
 	}
@@ -260,28 +301,15 @@ func (c *Compiler) Compile(in Input) (Output, []*PolicyError) {
 	return out, append(invalid, sizeErrors(in, specs, cluster)...)
 }
 
-// readSets returns the members of the peers' sets by name, and marks the peers whose sets are not known. Local pods alone
-// decide about their own addresses: a set may still have one from its former owner.
-func readSets(from Sets, local *Resolver, isLocal map[netip.Addr]bool, peers peerSet) map[string][]Member {
-	sets := make(map[string][]Member)
+// markUnknown marks the peers whose sets are not known, and returns the names of the sets of all, sorted.
+func markUnknown(in Input, peers peerSet) (names []string) {
 	for _, p := range peers {
-		if p.set == nil {
-			continue
+		if p.set != nil {
+			names, p.unknown = append(names, p.set.Name), !in.PlainHost && in.Sets.ids[p.set.Name] == 0
 		}
-		var remote []Member
-		known := false
-		if from != nil {
-			remote, known = from.Members(p.set)
-		}
-		members, _ := local.Members(p.set)
-		for _, m := range remote {
-			if known && !isLocal[m.Addr] {
-				members = append(members, m)
-			}
-		}
-		sets[p.set.Name], p.unknown = members, !known
 	}
-	return sets
+	slices.Sort(names)
+	return slices.Compact(names)
 }
 
 // setRules sets the rules and the endpoints, and adds the identities of Services. If pods need too many rules, it cuts their

@@ -24,9 +24,9 @@ var addresses = map[string]string{
 }
 
 // testInput has the pods web and db in the namespace shop, client and admin in the namespace office, and node in the host's network.
-func testInput(t *testing.T, policies ...string) Input {
+func testInput(t testing.TB, policies ...string) world {
 	t.Helper()
-	in := Input{Network: "lan", Namespaces: map[string]map[string]string{"shop": {"team": "red"}, "office": {"team": "blue"}}}
+	in := world{Input: Input{Network: "lan", Namespaces: map[string]map[string]string{"shop": {"team": "red"}, "office": {"team": "blue"}}}}
 	for _, p := range []struct {
 		namespace, name, app string
 		ports                []corev1.ContainerPort
@@ -56,7 +56,7 @@ func testInput(t *testing.T, policies ...string) Input {
 }
 
 // connect reports whether a connection such as "client > web:80/TCP" is allowed by the policies of both ends.
-func connect(t *testing.T, in Input, text string, allows func(flow) bool) bool {
+func connect(t *testing.T, in world, text string, allows func(flow) bool) bool {
 	t.Helper()
 	from, to, ok := strings.Cut(text, " > ")
 	to, port, _ := strings.Cut(to, ":")
@@ -180,7 +180,7 @@ func TestSemantics(t *testing.T) {
 			[]string{"web > db:81/TCP", "web > client:80/TCP", "client > db:82/TCP"}, []string{"web > db:80/TCP", "web > db:82/TCP"}},
 	} {
 		in := testInput(t, tt.policies...)
-		out, errs := new(Compiler).Compile(in)
+		out, errs := compileIn(new(Compiler), in)
 		if len(errs) > 0 {
 			t.Errorf("%s: %v", tt.name, errs)
 		}
@@ -206,7 +206,7 @@ func TestSources(t *testing.T) {
 		in := testInput(t, `{podSelector: {}, ingress: [{from: [{ipBlock: {cidr: `+cidr+`}}]}]}`)
 		node := []netip.Addr{netip.MustParseAddr(addresses["node"])}
 		in.Sources = map[netip.Addr][]netip.Addr{netip.MustParseAddr(addresses["lan"]): node, netip.MustParseAddr(addresses["internet6"]): node}
-		out, errs := new(Compiler).Compile(in)
+		out, errs := compileIn(new(Compiler), in)
 		allows := newTables(out).allows
 		if len(errs) > 0 || connect(t, in, "lan > web:80/TCP", allows) != want || connect(t, in, "internet6 > web6:80/TCP", allows) {
 			t.Errorf("%s: identities %v, %v", cidr, out.Identities, errs)
@@ -253,7 +253,7 @@ func TestServices(t *testing.T) {
 	} {
 		in := testInput(t, tt.policy)
 		in.Services = []Service{service}
-		out, _ := new(Compiler).Compile(in)
+		out, _ := compileIn(new(Compiler), in)
 		for want, texts := range map[bool][]string{true: tt.allowed, false: tt.denied} {
 			for _, text := range texts {
 				if got := connect(t, in, text, newTables(out).allows); got != want {
@@ -275,7 +275,7 @@ func TestPeerNetworks(t *testing.T) {
 			in.Pods[i].SecondaryAddresses = map[string][]netip.Addr{"storage": {netip.MustParseAddr(addresses["internet"])}}
 		}
 	}
-	out, _ := new(Compiler).Compile(in)
+	out, _ := compileIn(new(Compiler), in)
 	for text, want := range map[string]bool{"internet > web:80/TCP": true, "web > internet:8080/TCP": true, "web > internet:80/TCP": false, "internet > db:80/TCP": false, "db > internet:8080/TCP": false} {
 		if got := connect(t, in, text, newTables(out).allows); got != want {
 			t.Errorf("%s: allowed is %t", text, got)
@@ -287,7 +287,7 @@ func TestPeerNetworks(t *testing.T) {
 func TestIsolating(t *testing.T) {
 	t.Parallel()
 	in := testInput(t, `{podSelector: {matchLabels: {app: web}}, policyTypes: [Egress]}`, `{podSelector: {}, egress: [{}]}`, `{podSelector: {}}`)
-	out, _ := new(Compiler).Compile(in)
+	out, _ := compileIn(new(Compiler), in)
 	want := map[types.NamespacedName]Names{
 		{Namespace: "shop", Name: "web"}: {Ingress: []string{"shop/policy1", "shop/policy2"}, Egress: []string{"shop/policy0", "shop/policy1"}},
 		{Namespace: "shop", Name: "db"}:  {Ingress: []string{"shop/policy1", "shop/policy2"}, Egress: []string{"shop/policy1"}},
@@ -322,7 +322,7 @@ func TestInvalid(t *testing.T) {
 		{`{podSelector: {matchExpressions: [{key: app, operator: Equals, values: [web]}]}, ingress: [{}]}`, "spec.podSelector"},
 	} {
 		in := testInput(t, tt.policy, `{podSelector: {}, ingress: [{ports: [{port: 443}]}]}`)
-		out, errs := new(Compiler).Compile(in)
+		out, errs := compileIn(new(Compiler), in)
 		if len(errs) != 1 || errs[0].Policy != in.Policies[0] || !strings.HasPrefix(errs[0].Error(), "policy shop/policy0: "+tt.want+": ") {
 			t.Errorf("%s: the error is %v, want one about %s", tt.policy, errs, tt.want)
 		}
@@ -339,7 +339,7 @@ func TestUnselectedAddress(t *testing.T) {
 	in := testInput(t, `{podSelector: {}, ingress: [{from: [{namespaceSelector: {}}], ports: [{port: 80}]},
 		{from: [{ipBlock: {cidr: 10.1.0.1/32}}], ports: [{port: 81}]},
 		{from: [{ipBlock: {cidr: 10.1.0.0/16, except: [10.1.0.2/32]}}], ports: [{port: 82}]}]}`)
-	out, _ := new(Compiler).Compile(in)
+	out, _ := compileIn(new(Compiler), in)
 	for addr, identity := range out.Unselected {
 		out.Identities[netip.PrefixFrom(addr, addr.BitLen())] = identity
 	}
@@ -365,7 +365,7 @@ func TestICMPAnnotation(t *testing.T) {
 		"Ingress, Egress": {"client > web", "client6 > web6", "web > client"},
 	} {
 		in.Policies[0].Annotations = map[string]string{ICMPAnnotation: value}
-		out, errs := new(Compiler).Compile(in)
+		out, errs := compileIn(new(Compiler), in)
 		all := []string{"client > web", "client6 > web6", "web > client", "internet > web", "web > internet", "client > web:81/TCP"}
 		got := slices.DeleteFunc(all, func(text string) bool { return !connect(t, in, text, newTables(out).allows) })
 		if !slices.Equal(got, want) || len(errs) > 0 {
@@ -408,7 +408,7 @@ func TestTooLarge(t *testing.T) {
 		in := testInput(t, `{podSelector: {matchLabels: {app: web}}, policyTypes: [Egress], egress: [{`+tt.rule+`}]}`,
 			`{podSelector: {matchLabels: {app: db}}, policyTypes: [Egress], egress: [{to: [{podSelector: {}}, {ipBlock: {cidr: 10.1.0.0/16}}], ports: [{port: 81}]}]}`)
 		in.Services = []Service{service}
-		out, errs := new(Compiler).Compile(in)
+		out, errs := compileIn(new(Compiler), in)
 		if len(errs) != 1 || errs[0].Policy != in.Policies[0] || !strings.Contains(errs[0].Error(), tt.want) {
 			t.Errorf("%s: the error is %.300v, want %q", tt.name, errs, tt.want)
 		}
@@ -436,7 +436,7 @@ func TestNamespaceSelectors(t *testing.T) {
 					MatchExpressions: []metav1.LabelSelectorRequirement{{Key: key, Operator: metav1.LabelSelectorOpDoesNotExist}}}})
 			}
 		}
-		out, errs := new(Compiler).Compile(in)
+		out, errs := compileIn(new(Compiler), in)
 		allows := newTables(out).allows
 		if (len(errs) == 0) != valid || !valid && len(errs) != policies || connect(t, in, "client > db:80/TCP", allows) != valid || !connect(t, in, "web > db:80/TCP", allows) {
 			t.Errorf("%d policies: %d rules, %d errors: %.300v", policies, len(out.Rules), len(errs), errs)
@@ -451,7 +451,7 @@ func TestPortNumbers(t *testing.T) {
 	for i := range maxRules + 1 {
 		in.Pods[3].Ports = append(in.Pods[3].Ports, corev1.ContainerPort{Name: "http", ContainerPort: int32(1000 + i/2)}, corev1.ContainerPort{Name: "http", ContainerPort: int32(20000 + i)})
 	}
-	out, errs := new(Compiler).Compile(in)
+	out, errs := compileIn(new(Compiler), in)
 	allows := newTables(out).allows
 	if len(errs) > 0 || out.TooLarge || !connect(t, in, "web > db:8080/TCP", allows) || !connect(t, in, "web > admin:1000/TCP", allows) || connect(t, in, "web > admin:1010/TCP", allows) {
 		t.Errorf("%d rules, %v", len(out.Rules), errs)
@@ -467,7 +467,7 @@ func TestIdentities(t *testing.T) {
 	for addr, labels := range map[string]map[string]string{"10.1.0.5": {"app": "web"}, "10.1.0.6": {"app": "web", "tier": "front"}, "10.9.0.7": {"app": "web"}, "10.1.0.8": {"app": "db"}} {
 		in.Pods = append(in.Pods, Pod{Name: types.NamespacedName{Namespace: "shop", Name: addr}, Labels: labels, Addresses: []netip.Addr{netip.MustParseAddr(addr)}})
 	}
-	out, _ := new(Compiler).Compile(in)
+	out, _ := compileIn(new(Compiler), in)
 	numbers := make(map[uint32]bool)
 	var prefixes []string
 	for p, identity := range out.Identities {
@@ -542,7 +542,7 @@ func TestNumberCollision(t *testing.T) {
 // BenchmarkCompile: 5,000 pods of 500 Deployments in 100 namespaces, with 10 policies in each, and 5,000 Services of three pods each. The node has 100 or 500 of the pods.
 func BenchmarkCompile(b *testing.B) {
 	for _, local := range []int{100, 500} {
-		in := Input{Network: "lan", Namespaces: make(map[string]map[string]string)}
+		in := world{Input: Input{Network: "lan", Namespaces: make(map[string]map[string]string)}}
 		for i := range 5000 {
 			namespace, app := fmt.Sprint("namespace", i%100), fmt.Sprint("app", i/100%5)
 			in.Namespaces[namespace] = map[string]string{"kubernetes.io/metadata.name": namespace, "team": fmt.Sprint(i % 10)}
@@ -583,11 +583,13 @@ func BenchmarkCompile(b *testing.B) {
 		b.Run(fmt.Sprintf("local=%d", local), func(b *testing.B) {
 			var c Compiler
 			var out Output
+			in := in.withStore()
 			for b.Loop() {
+				in.Sets.Apply(SetChange{Name: "other", Whole: true}) // else nothing is compiled
 				out, _ = c.Compile(in)
 			}
 			b.ReportMetric(float64(len(out.Rules)), "rules")
-			b.ReportMetric(float64(len(out.Identities)), "prefixes")
+			b.ReportMetric(float64(len(out.Identities)+out.Remote.Len()), "prefixes")
 		})
 	}
 }

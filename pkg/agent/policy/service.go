@@ -27,6 +27,14 @@ type ServicePort struct {
 	Endpoints []netip.AddrPort
 }
 
+// hasAny reports whether the Service or one of its endpoints has one of some addresses.
+func (s Service) hasAny(addrs map[netip.Addr]bool) bool {
+	return slices.ContainsFunc(s.Addresses, func(a netip.Addr) bool { return addrs[a.Unmap()] }) ||
+		slices.ContainsFunc(s.Ports, func(p ServicePort) bool {
+			return slices.ContainsFunc(p.Endpoints, func(e netip.AddrPort) bool { return addrs[e.Addr().Unmap()] })
+		})
+}
+
 // target is a destination of connections.
 type target struct {
 	identity uint32
@@ -41,19 +49,15 @@ func (t target) matches(r guard.Rule) bool {
 // lookup finds identities and rules in the tables without Services.
 type lookup struct {
 	identities map[netip.Prefix]uint32
-	lengths    []int                   // of the prefixes, descending
+	prefixes   prefixSet
+	remote     *Remote
 	rules      map[uint32][]guard.Rule // by identity
 	allowing   map[target][]uint32     // results of policies
 }
 
 func newLookup(out *Output) *lookup {
-	l := &lookup{identities: out.Identities, rules: make(map[uint32][]guard.Rule), allowing: make(map[target][]uint32)}
-	lengths := make(map[int]bool)
-	for p := range out.Identities {
-		lengths[p.Bits()] = true
-	}
-	l.lengths = slices.Sorted(maps.Keys(lengths))
-	slices.Reverse(l.lengths)
+	l := &lookup{identities: out.Identities, prefixes: newPrefixSet(maps.Keys(out.Identities)), remote: out.Remote,
+		rules: make(map[uint32][]guard.Rule), allowing: make(map[target][]uint32)}
 	for r := range out.Rules {
 		l.rules[r.Identity] = append(l.rules[r.Identity], r)
 	}
@@ -61,14 +65,10 @@ func newLookup(out *Output) *lookup {
 }
 
 func (l *lookup) identity(addr netip.Addr) uint32 {
-	for _, bits := range l.lengths {
-		if p, err := addr.Prefix(bits); err == nil {
-			if identity, ok := l.identities[p]; ok {
-				return identity
-			}
-		}
+	if identity := l.remote.Identity(addr); identity != 0 {
+		return identity
 	}
-	return 0
+	return l.identities[l.prefixes.longest(hostPrefix(addr))]
 }
 
 // policies returns those that allow egress to a target, sorted.
@@ -107,7 +107,7 @@ func (l *lookup) targets(p ServicePort, addr netip.Addr) (targets []target) {
 // addServices adds the rules for the addresses of Services about which a policy decides otherwise than about other addresses of their
 // prefixes, and returns the identities of these addresses.
 func (out *Output) addServices(services []Service, numbers *numbers, sizes map[uint32]int) map[netip.Prefix]uint32 {
-	if len(services) == 0 || len(out.Rules) == 0 {
+	if len(services) == 0 || !out.hasEgressRules() {
 		return nil
 	}
 	l := newLookup(out)
@@ -135,6 +135,15 @@ func (out *Output) addServices(services []Service, numbers *numbers, sizes map[u
 		}
 	}
 	return added
+}
+
+func (out *Output) hasEgressRules() bool {
+	for r := range out.Rules {
+		if r.Egress {
+			return true
+		}
+	}
+	return false
 }
 
 // rulesOf returns the rules for an identity alone.

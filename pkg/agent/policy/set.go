@@ -32,12 +32,6 @@ type Member struct {
 	Port uint16
 }
 
-// Sets has the address sets of a network.
-type Sets interface {
-	// Members returns those of a set, and whether they are known. It may leave out the pods of this node.
-	Members(*Set) (members []Member, known bool)
-}
-
 // Node is a Node of Kubernetes.
 type Node struct {
 	Labels    map[string]string
@@ -67,7 +61,7 @@ func NewResolver(namespaces map[string]map[string]string, pods []Pod) *Resolver 
 	return r
 }
 
-// Members implements Sets.
+// Members returns those of a set, and whether they are known.
 func (r *Resolver) Members(s *Set) (members []Member, known bool) {
 	if s.Nodes != nil {
 		for _, node := range r.Nodes {

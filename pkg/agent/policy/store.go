@@ -26,8 +26,8 @@ type SetStore struct {
 	// moves are the last changes of classes, and moved is how many there have ever been.
 	moves []move
 	moved uint64
-	// revision counts the calls of Apply.
-	revision uint64
+	// walks counts the loops over all addresses.
+	walks uint64
 }
 
 // SetChange is a change of one set. Without Whole and Unknown, it is ignored while the set is not known.
@@ -50,7 +50,7 @@ type move struct {
 func (s *SetStore) Apply(changes ...SetChange) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.revision++; s.ids == nil {
+	if s.ids == nil {
 		s.ids, s.classes = make(map[string]uint32), make(map[[16]byte]class)
 	}
 	ended := make(map[uint32]bool)
@@ -162,6 +162,7 @@ func (s *SetStore) classOf(addr netip.Addr) class { return s.classes[addr.As16()
 
 func (s *SetStore) addresses() iter.Seq2[netip.Addr, class] {
 	return func(yield func(netip.Addr, class) bool) {
+		s.walks++
 		for key, c := range s.classes {
 			if !yield(netip.AddrFrom16(key).Unmap(), c) {
 				return
@@ -222,14 +223,4 @@ func memoize[K comparable, V any](f func(K) V) func(K) V {
 		}
 		return v
 	}
-}
-
-// Members implements Sets.
-func (s *SetStore) Members(set *Set) (members []Member, known bool) {
-	for name, m := range s.All() {
-		if name == set.Name {
-			members = append(members, m)
-		}
-	}
-	return members, s.Known(set.Name)
 }
