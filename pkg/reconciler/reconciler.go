@@ -2,7 +2,7 @@
 // routes, neighbours, FDB entries, an nftables table. The desired state is given as a
 // whole and compared with what the kernel has, so nothing depends on what this or an
 // earlier process did: it adds what is missing, deletes what is not desired, and leaves
-// the rest alone.
+// the rest alone. After that, Update changes single objects at a cost that does not depend on the number of the others.
 //
 // An object that the kernel refuses is retried with growing delays, and at once when
 // something changes that may be the reason. It delays no other object. Nothing is
@@ -16,7 +16,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"iter"
+	"maps"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -48,7 +48,7 @@ type Kernel[T any] interface {
 	// what does not exist is success.
 	Change(ctx context.Context, changes []Change[T]) (errs []error, err error)
 	// Watch calls notify at the start and whenever something changes, until ctx ends. It
-	// may leave out what Change has done.
+	// may leave out what Change has done, and what it passes to Reconciler.Observe.
 	Watch(ctx context.Context, notify func(Event)) error
 	Close()
 }
@@ -96,7 +96,8 @@ type Options struct {
 	// Retry is the delay before the second attempt at an object that is refused; default
 	// 1 s. It doubles with each attempt, up to MaxRetry, default 1 min.
 	Retry, MaxRetry time.Duration
-	// Resync is how often all is compared without an event; default 30 s.
+	// Resync is how often all is compared without an event; default 30 s. With more than 10,000 objects it grows with
+	// their number, so that an idle Reconciler takes no more time than with 10,000.
 	Resync time.Duration
 }
 
@@ -136,12 +137,16 @@ type Reconciler[K comparable, T Object[K]] struct {
 	event   atomic.Int32  // the most important Event since Run last looked
 	stop    func()        // ends what Start has started
 
+	observedMu sync.Mutex
+	observed   map[K]observation[T] // the last one of each key since they were compared
+
 	mu      sync.Mutex
 	given   bool // there is a desired state
 	partial bool // which may lack objects
 	desired []*entry[T]
-	byKey   map[K]*entry[T] // of the desired ones that are not invalid
-	stuck   map[T]*entry[T] // not desired, but the kernel refuses to delete them
+	byKey   map[K]*entry[T]    // of the desired ones that are not invalid
+	failing map[*entry[T]]bool // the desired ones that have an Err
+	stuck   map[T]*entry[T]    // not desired, but the kernel refuses to delete them
 	counts  Counts
 	err     error     // of the last pass
 	end     time.Time // of the last pass
@@ -150,6 +155,7 @@ type Reconciler[K comparable, T Object[K]] struct {
 // entry is the state of an object.
 type entry[T any] struct {
 	Status[T]
+	index   int           // in desired
 	delay   time.Duration // before the next attempt
 	invalid bool          // another has its key
 	found   bool          // in the list that is being compared
@@ -188,17 +194,21 @@ func (r *Reconciler[K, T]) apply(ctx context.Context, desired []Desired[T], part
 	r.setLocked(desired)
 	r.syncLocked(ctx, false)
 	r.wake() // another attempt may be due earlier than Run knows
+	return r.errorsLocked()
+}
+
+// errorsLocked returns the error of Apply.
+func (r *Reconciler[K, T]) errorsLocked() error {
 	if r.err != nil {
 		return r.err
 	}
+	failing := slices.SortedFunc(maps.Keys(r.failing), func(a, b *entry[T]) int { return a.index - b.index })
 	var all []error
-	for s := range r.statusLocked() {
-		switch {
-		case s.Err == nil:
-		case s.Peer == "":
-			all = append(all, s.Err)
-		default:
-			all = append(all, fmt.Errorf("peer %s: %w", s.Peer, s.Err))
+	for _, e := range slices.AppendSeq(failing, maps.Values(r.stuck)) {
+		if e.Peer == "" {
+			all = append(all, e.Err)
+		} else {
+			all = append(all, fmt.Errorf("peer %s: %w", e.Peer, e.Err))
 		}
 	}
 	return errors.Join(all...)
@@ -223,7 +233,7 @@ func (r *Reconciler[K, T]) Amend(ctx context.Context, key K, change func(T) T) e
 			return nil
 		}
 	}
-	*e = entry[T]{Status: Status[T]{Desired: e.Desired, Err: ErrPending}}
+	*e = entry[T]{Status: Status[T]{Desired: e.Desired, Err: ErrPending}, index: e.index}
 	r.syncLocked(ctx, false)
 	r.wake()
 	return errors.Join(r.err, e.Err)
@@ -232,8 +242,8 @@ func (r *Reconciler[K, T]) Amend(ctx context.Context, key K, change func(T) T) e
 // setLocked sets the desired state, and keeps what is known of the objects in it.
 func (r *Reconciler[K, T]) setLocked(desired []Desired[T]) {
 	entries, byKey := make([]*entry[T], 0, len(desired)), make(map[K]*entry[T], len(desired))
-	for _, d := range desired {
-		e := &entry[T]{Status: Status[T]{Desired: d, Err: ErrPending}}
+	for i, d := range desired {
+		e := &entry[T]{Status: Status[T]{Desired: d, Err: ErrPending}, index: i}
 		entries = append(entries, e)
 		key := d.Object.Key()
 		if first, taken := byKey[key]; taken {
@@ -248,27 +258,19 @@ func (r *Reconciler[K, T]) setLocked(desired []Desired[T]) {
 	r.given, r.desired, r.byKey = true, entries, byKey
 }
 
-// Status returns the status of each Desired, in the order they were given, and then that
+// Status returns the status of each Desired, in the order of Apply if no Update followed, and then that
 // of what should be gone and is not, which is for no peer.
 func (r *Reconciler[K, T]) Status() []Status[T] {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return slices.Collect(r.statusLocked())
-}
-
-func (r *Reconciler[K, T]) statusLocked() iter.Seq[Status[T]] {
-	return func(yield func(Status[T]) bool) {
-		for _, e := range r.desired {
-			if !yield(e.Status) {
-				return
-			}
-		}
-		for _, e := range r.stuck {
-			if !yield(e.Status) {
-				return
-			}
-		}
+	all := make([]Status[T], 0, len(r.desired)+len(r.stuck))
+	for _, e := range r.desired {
+		all = append(all, e.Status)
 	}
+	for _, e := range r.stuck {
+		all = append(all, e.Status)
+	}
+	return all
 }
 
 // Err says why the last comparison with the kernel failed; nil if it did not. Status is

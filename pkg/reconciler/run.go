@@ -15,6 +15,8 @@ const (
 	// it leaves most of a processor to others.
 	idle    = 4
 	maxIdle = 300 * time.Millisecond
+	// resyncObjects is the number of objects for each Options.Resync between two passes.
+	resyncObjects = 10_000
 )
 
 // Loop calls Sync again and again: at the start, whenever Trigger has a value, and when the time
@@ -141,7 +143,7 @@ func (r *Reconciler[K, T]) dueLocked() (due time.Time, fails bool) {
 	if !r.given {
 		return time.Now().Add(r.opts.Resync), false
 	}
-	due = r.end.Add(r.opts.Resync)
+	due = r.end.Add(r.opts.Resync * time.Duration(1+len(r.desired)/resyncObjects))
 	check := func(e *entry[T]) {
 		if e.Err == nil || e.invalid {
 			return
@@ -155,7 +157,7 @@ func (r *Reconciler[K, T]) dueLocked() (due time.Time, fails bool) {
 			due = next
 		}
 	}
-	for _, e := range r.desired {
+	for e := range r.failing {
 		check(e)
 	}
 	for _, e := range r.stuck {
@@ -164,6 +166,7 @@ func (r *Reconciler[K, T]) dueLocked() (due time.Time, fails bool) {
 	if r.err != nil {
 		due = r.end.Add(r.opts.Retry)
 	}
+	due = r.contradictedLocked(due)
 	if earliest := r.end.Add(settle); due.Before(earliest) {
 		due = earliest
 	}

@@ -24,10 +24,18 @@ var errNotKept = errors.New("the kernel has accepted it, but does not have it")
 // differences, until there are none. Of the objects that failed before, it tries those
 // that are due, or all of them.
 func (r *Reconciler[K, T]) syncLocked(ctx context.Context, all bool) {
-	if r.given {
-		r.err = r.passLocked(ctx, all, time.Now())
-		r.end = time.Now()
-		r.counts.Passes++
+	r.forgetObserved() // the pass reads what they say
+	if !r.given {
+		return
+	}
+	r.err = r.passLocked(ctx, all, time.Now())
+	r.end = time.Now()
+	r.counts.Passes++
+	r.failing = make(map[*entry[T]]bool)
+	for _, e := range r.desired {
+		if e.Err != nil {
+			r.failing[e] = true
+		}
 	}
 }
 
@@ -57,8 +65,7 @@ func (r *Reconciler[K, T]) passLocked(ctx context.Context, all bool, now time.Ti
 		for i, err := range errs {
 			switch c := changes[i]; {
 			case err != nil:
-				r.counts.Refused++
-				r.failLocked(r.entryLocked(c), fmt.Errorf("%s: %w", c, err), now)
+				r.refusedLocked(c, err, now)
 			case c.Op != Delete:
 				writes[c.New.Key()]++
 				fallthrough
@@ -126,6 +133,14 @@ func (r *Reconciler[K, T]) diffLocked(have []T, waits func(*entry[T]) bool) (cha
 		}
 	}
 	return changes
+}
+
+// refusedLocked notes that the kernel has refused a change, and returns its entry.
+func (r *Reconciler[K, T]) refusedLocked(c Change[T], err error, now time.Time) *entry[T] {
+	e := r.entryLocked(c)
+	r.counts.Refused++
+	r.failLocked(e, fmt.Errorf("%s: %w", c, err), now)
+	return e
 }
 
 // entryLocked is the entry of the object that a change is about.

@@ -64,6 +64,9 @@ func (h *Handle) neighs(req *nl.NetlinkRequest, index int) ([]Neigh, error) {
 	return out, nil
 }
 
+// Neigh reads an RTM_NEWNEIGH or RTM_DELNEIGH.
+func (m Message) Neigh() (Neigh, error) { return parseNeigh(m.Body) }
+
 // PermanentNeighs lists the permanent neighbours of a link, those that a program has set.
 func (h *Handle) PermanentNeighs(index int) (out []Neigh, err error) {
 	all, err := h.Neighs(index)

@@ -124,5 +124,7 @@ func NewEntryReconciler(cfg EntryConfig) (*EntryReconciler, error) {
 	if err != nil {
 		return nil, err
 	}
-	return reconciler.New[EntryKey](t, cfg.Options), nil
+	r := reconciler.New[EntryKey](t, cfg.Options)
+	t.observe = r.Observe
+	return r, nil
 }

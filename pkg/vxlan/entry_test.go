@@ -163,6 +163,8 @@ master 02:00:00:00:00:02 dev vx2
 		{name: "an FDB entry is changed", fdb: "fdb replace 02:00:00:00:00:01 dev vx1 dst 192.0.2.77 self permanent"},
 		{name: "a broadcast entry is deleted", fdb: "fdb del 00:00:00:00:00:00 dev vx2 dst 192.0.2.11 self"},
 		{name: "an entry of the bridge is deleted", fdb: "fdb del 02:00:00:00:00:02 dev vx2 master"},
+		{name: "an entry of the bridge is no longer static", fdb: "fdb replace 02:00:00:00:00:02 dev vx2 master dynamic"},
+		{name: "an unwanted FDB entry", fdb: "fdb add 02:00:00:00:00:77 dev vx1 dst 192.0.2.77 self permanent"},
 		{name: "devices go down and up", ip: "link set vx1 down\nlink set br2 down\nlink set br2 up\nlink set vx1 up"},
 		{name: "out of the bridge and back", ip: "link set vx2 nomaster\nlink set vx2 master br2"},
 		{name: "a device is recreated", ip: "link del vx1\n" + makeVX1 + "\nlink set vx1 up"},

@@ -62,22 +62,39 @@ type Endpoint struct {
 // EndpointEntries returns the neighbours and FDB entries for the endpoints of a segment, including those of this host. They are on the
 // devices that Devices returns. Broadcasts and frames to unknown MACs are sent to each of the VTEPs.
 func EndpointEntries(vni int, vteps []Peer, endpoints []Endpoint) (entries []DesiredEntry) {
+	bridge, device, local := BridgeName(vni), Name(vni), portName(vni)
 	add := func(peer string, e Entry) { entries = append(entries, DesiredEntry{Peer: peer, Object: e}) }
 	for _, p := range vteps {
-		add(p.Name, Entry{Kind: FDBSelf, Dev: Name(vni), Addr: p.VTEP})
+		add(p.Name, Entry{Kind: FDBSelf, Dev: device, Addr: p.VTEP})
 	}
 	for _, e := range endpoints {
-		port := portName(vni)
+		port := local
 		if e.VTEP.IsValid() {
-			port = Name(vni)
+			port = device
 			add(e.Peer, Entry{Kind: FDBSelf, Dev: port, MAC: e.MAC, Addr: e.VTEP})
 		}
 		add(e.Peer, Entry{Kind: FDBMaster, Dev: port, MAC: e.MAC})
 		for _, a := range e.Addrs {
-			add(e.Peer, Entry{Kind: Neighbour, Dev: BridgeName(vni), MAC: e.MAC, Addr: a})
+			add(e.Peer, Entry{Kind: Neighbour, Dev: bridge, MAC: e.MAC, Addr: a})
 		}
 	}
 	return entries
+}
+
+// EndpointKeys returns the keys of all entries that EndpointEntries may return for these VTEPs, MACs and addresses.
+func EndpointKeys(vni int, vteps []netip.Addr, macs []MAC, addrs []netip.Addr) (keys []EntryKey) {
+	bridge, device, port := BridgeName(vni), Name(vni), portName(vni)
+	for _, a := range vteps {
+		keys = append(keys, Entry{Kind: FDBSelf, Dev: device, Addr: a}.Key())
+	}
+	for _, m := range macs {
+		keys = append(keys, Entry{Kind: FDBSelf, Dev: device, MAC: m}.Key(), Entry{Kind: FDBMaster, Dev: device, MAC: m}.Key(),
+			Entry{Kind: FDBMaster, Dev: port, MAC: m}.Key())
+	}
+	for _, a := range addrs {
+		keys = append(keys, Entry{Kind: Neighbour, Dev: bridge, Addr: a}.Key())
+	}
+	return keys
 }
 
 // Devices returns the names of the devices whose neighbours and FDB entries belong to a segment.

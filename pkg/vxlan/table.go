@@ -2,7 +2,6 @@ package vxlan
 
 import (
 	"context"
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"net/netip"
@@ -21,6 +20,7 @@ type table struct {
 	h       *rtnl.Handle
 	links   *rtnl.IfIndexCache
 	devices []string
+	observe func(e Entry, exists bool) // is EntryReconciler.Observe
 }
 
 func openTable(ns *netns.NS, devices []string) (*table, error) {
@@ -28,7 +28,7 @@ func openTable(ns *netns.NS, devices []string) (*table, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &table{h, rtnl.NewIfIndexCache(h), devices}, nil
+	return &table{h: h, links: rtnl.NewIfIndexCache(h), devices: devices}, nil
 }
 
 // Close implements Kernel.
@@ -131,7 +131,13 @@ func (t *table) requests(c reconciler.Change[Entry]) ([]*nl.NetlinkRequest, erro
 
 // Watch implements Kernel.
 func (t *table) Watch(ctx context.Context, notify func(reconciler.Event)) error {
-	return t.h.Watch(ctx, []int{unix.RTNLGRP_LINK, unix.RTNLGRP_NEIGH}, func(m rtnl.Message) {
+	fd, err := t.h.Netns()
+	if err != nil {
+		return err
+	}
+	defer unix.Close(fd)
+	// Handle.Watch would leave out the notifications about our neighbours, but for the last one of each deletion.
+	return rtnl.Watch(ctx, fd, unix.NETLINK_ROUTE, []int{unix.RTNLGRP_LINK, unix.RTNLGRP_NEIGH}, func(m rtnl.Message) {
 		if e := t.event(m); e != 0 {
 			notify(e)
 		}
@@ -143,17 +149,40 @@ func (t *table) Watch(ctx context.Context, notify func(reconciler.Event)) error 
 func (t *table) event(m rtnl.Message) reconciler.Event {
 	switch m.Type {
 	case unix.RTM_NEWNEIGH, unix.RTM_DELNEIGH:
-		if len(m.Body) < unix.SizeofNdMsg {
-			break
+		if n, err := m.Neigh(); err == nil {
+			return t.entryEvent(n, m.Type == unix.RTM_NEWNEIGH)
 		}
-		if index := int(binary.NativeEndian.Uint32(m.Body[4:])); !t.links.Has(index, "") {
-			return 0
-		}
-		return reconciler.Ours
 	case unix.RTM_NEWLINK, unix.RTM_DELLINK:
 		if !t.links.HasLink(m) {
 			return 0
 		}
 	}
 	return reconciler.Environment
+}
+
+// entryEvent is event for an entry. Notifications about FDB entries do not say who has changed them, so the reconciler
+// gets the entry itself, and compares it with the desired one.
+func (t *table) entryEvent(n rtnl.Neigh, exists bool) reconciler.Event {
+	if !t.links.Has(n.Index, "") || n.VLAN != 0 {
+		return 0
+	}
+	e := readEntry(n)
+	var err error
+	if e.Dev, err = t.links.Name(n.Index); err != nil || !slices.Contains(t.devices, e.Dev) || e.ownRemote {
+		return reconciler.Ours
+	}
+	// An entry that is not ours has taken the place of ours with the same key, if there was one.
+	switch {
+	case e.Kind != 0:
+		t.observe(e, exists)
+	case n.Family != unix.AF_BRIDGE:
+		t.observe(Entry{Kind: Neighbour, Dev: e.Dev, Addr: e.Addr}, false)
+	case n.Master == 0:
+		t.observe(Entry{Kind: FDBSelf, Dev: e.Dev, MAC: e.MAC, Addr: e.Addr}, false)
+	default:
+		for _, dev := range t.devices { // a bridge has one entry for a MAC, at any port
+			t.observe(Entry{Kind: FDBMaster, Dev: dev, MAC: e.MAC}, false)
+		}
+	}
+	return 0
 }
