@@ -14,6 +14,8 @@ import (
 type Cluster struct {
 	T     *testing.T
 	Nodes []*Node
+	// kubeconfig is "" without Kubernetes.
+	kubeconfig string
 }
 
 // NewCluster creates the hosts h1, h2, ... with addresses 192.0.2.1, .2, ..., prepares

@@ -14,6 +14,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"sync"
 	"syscall"
 	"testing"
 
@@ -28,7 +29,7 @@ func NewKubernetesCluster(t *testing.T, hosts int) (*Cluster, *testutil.APIServe
 	return newKubernetesCluster(t, hosts, true)
 }
 
-// NewClusterWithoutController is NewKubernetesCluster with a controller that never starts.
+// NewClusterWithoutController is NewKubernetesCluster with a controller that has not started.
 func NewClusterWithoutController(t *testing.T, hosts int) (*Cluster, *testutil.APIServer) {
 	t.Helper()
 	return newKubernetesCluster(t, hosts, false)
@@ -59,24 +60,27 @@ func newKubernetesCluster(t *testing.T, hosts int, controller bool) (*Cluster, *
 		}
 		m.Configure(Keys{"datastore": Keys{"kubernetes": Keys{"kubeconfig": kubeconfig}}})
 	})
-	if controller {
-		startController(t, c.Nodes[0], kubeconfig)
+	if c.kubeconfig = kubeconfig; controller {
+		c.StartController()
 	}
 	return c, api
 }
 
-// startController starts the controller on a host. It ends with the test.
-func startController(t *testing.T, m *Node, kubeconfig string) {
+// StartController starts a controller on the first host of a Kubernetes cluster. It ends with the test, or when stop is called.
+func (c *Cluster) StartController() (stop func()) {
+	t, m := c.T, c.Nodes[0]
 	t.Helper()
-	controller := exec.Command(filepath.Join(Ours, "underlay-controller"), "--kubeconfig", kubeconfig)
+	controller := exec.Command(filepath.Join(Ours, "underlay-controller"), "--kubeconfig", c.kubeconfig)
 	controller.Stderr = m.Log
 	if err := m.Do(controller.Start); err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() {
+	stop = sync.OnceFunc(func() {
 		_ = controller.Process.Signal(syscall.SIGTERM)
 		_ = controller.Wait()
 	})
+	t.Cleanup(stop)
+	return stop
 }
 
 // serveNodes serves the API on the host, with Nodes under their usual path: the test API

@@ -106,6 +106,30 @@ func (c *Cache) FollowBlocks(s Selector, f func(old, updated Block)) {
 	c.blocks.collection(s).follow(f)
 }
 
+// Batch is the state of some objects after a list, an error, or a response of a watch, of which all changes have been reported.
+type Batch struct {
+	// Revision of the datastore at which the objects were as they are now. It means nothing with an Err.
+	Revision int64
+	// Err and Invalid are as in CacheStatus. Invalid is sorted by name.
+	Err     error
+	Invalid []*InvalidObject
+}
+
+// FollowBlockBatches has the cache call f at the end of each batch of a selector of FollowBlocks, in the goroutine that has
+// reported its changes. Call it before Run.
+func (c *Cache) FollowBlockBatches(s Selector, f func(Batch)) {
+	all := c.blocks.collection(s)
+	all.batchFollowers = append(all.batchFollowers, f)
+}
+
+// WatchBlocks is FollowBlocks and FollowBlockBatches with a list and a watch of their own, which last until ctx ends. They do not count
+// in the status of the cache.
+func (c *Cache) WatchBlocks(ctx context.Context, s Selector, changed func(old, updated Block), ended func(Batch)) {
+	all := newCollection(&Cache{backend: c.backend}, blocks, s)
+	all.followers, all.batchFollowers = append(all.followers, changed), append(all.batchFollowers, ended)
+	all.listAndWatch(ctx)
+}
+
 // SelectNodeStates is SelectBlocks for the states of nodes. An agent selects its own by name.
 func (c *Cache) SelectNodeStates(user string, selectors ...Selector) {
 	c.nodeStates.set(user, selectors)
@@ -304,7 +328,8 @@ type collection[T interface{ meta() Meta }] struct {
 	listed  bool
 	err     error // of the last list, or attempt to resume
 	// followers get each change.
-	followers []func(old, updated T)
+	followers      []func(old, updated T)
+	batchFollowers []func(Batch)
 }
 
 type state struct {
@@ -338,6 +363,15 @@ func (c *collection[T]) reportLocked(old, updated T) {
 		for _, f := range c.followers {
 			f(old, updated)
 		}
+	}
+}
+
+// endBatch tells the followers that the objects are those of a revision.
+func (c *collection[T]) endBatch(revision int64) {
+	for _, f := range c.batchFollowers {
+		s := c.state()
+		slices.SortFunc(s.invalid, func(a, b *InvalidObject) int { return strings.Compare(a.Name, b.Name) })
+		f(Batch{revision, s.err, s.invalid})
 	}
 }
 
@@ -390,6 +424,7 @@ func (c *collection[T]) listAndWatch(ctx context.Context) {
 			c.replace(l, err)
 			c.cache.notify(true)
 		}
+		c.endBatch(revision)
 		if err == nil {
 			err = c.watch(ctx, &revision)
 			resume = errors.Is(err, ErrInterrupted)
@@ -429,6 +464,7 @@ func (c *collection[T]) watch(ctx context.Context, revision *int64) error {
 		if *revision = upTo; len(events) > 0 {
 			c.cache.notify(c.apply(events))
 		}
+		c.endBatch(upTo)
 		return nil
 	})
 }

@@ -118,7 +118,7 @@ func Run(ctx context.Context, c config.Config, pluginDir string, log *slog.Logge
 		}
 	}
 	a.state = state.New(state.Config{Ledger: a.ledger, Log: log, DrainFile: c.DrainFile(), Cache: cache, Node: c.Node, Reaches: reaches(c),
-		Labels: c.Labels, PrimaryNetwork: c.PrimaryNetwork, Kubernetes: c.Datastore != nil && c.Datastore.Kubernetes != nil})
+		Controller: a.controller, Labels: c.Labels, PrimaryNetwork: c.PrimaryNetwork, Kubernetes: c.Datastore != nil && c.Datastore.Kubernetes != nil})
 	a.plugins = server.Plugins{RunDir: c.RunDir, State: a.state, Log: log}
 	a.api = server.APIConfig{Config: c, Version: Version(), Ledger: a.ledger, State: a.state, Log: log, Events: a.events,
 		Registry: a.metrics, Pending: a.pending}
@@ -154,13 +154,15 @@ func (a *agent) addHostTasks() enforcer.Config {
 	if a.Containerd != "" {
 		garbage.Containerd = inventory
 	}
+	joined := segments.New(segments.Config{Node: a.Node, Hostname: a.Hostname, Ledger: a.ledger, Log: a.log, Registry: a.metrics})
+	a.api.Endpoints = joined.Endpoints
 	a.state.Add(
 		gc.New(garbage),
 		conflicts.New(conflicts.Config{State: a.state, Ledger: a.ledger, Log: a.log, Events: a.events, Registry: a.metrics,
 			Containerd: inventory}),
 		hostaccess.New(a.ledger, a.log),
 		containers.Task{Ledger: a.ledger, Log: a.log},
-		segments.New(segments.Config{Node: a.Node, Hostname: a.Hostname, Ledger: a.ledger, Log: a.log, Registry: a.metrics}),
+		joined,
 	)
 	if len(a.Interfaces) > 0 {
 		a.state.Add(altnames.Task{Interfaces: a.Interfaces, Log: a.log})

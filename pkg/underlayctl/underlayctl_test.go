@@ -200,7 +200,8 @@ func startAPI(ts *testscript.TestScript, unreachable string) error {
 	store := state.New(state.Config{Ledger: statetest.NewLedger(dir + "/agent"), Log: log}) // the script decides when there is a ledger
 	store.Add(agentState{unreachable, ts.Getenv("PROBLEM")})
 	s := server.NewAPI(server.APIConfig{Config: config.Config{Node: "id-1", Hostname: "n1", RunDir: dir + "/run"}, Version: "v1", Log: log, Registry: reg, Events: events,
-		Ledger: l, State: store, Pending: func() []string { return nil }, Routing: agentState{}, BGP: bgpState{}})
+		Ledger: l, State: store, Pending: func() []string { return nil }, Routing: agentState{}, BGP: bgpState{},
+		Endpoints: func(int) []api.Endpoint { return agentState{}.Segments()[0].Endpoints }})
 	ctx, stop := context.WithCancel(context.Background())
 	ready := make(chan struct{})
 	var running sync.WaitGroup

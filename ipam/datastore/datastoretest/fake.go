@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"sort"
 	"strings"
 	"sync"
 	"time"
@@ -211,10 +212,8 @@ func (b *Fake) Watch(ctx context.Context, kind datastore.Kind, s datastore.Selec
 }
 
 func (d *database) eventsLocked(kind datastore.Kind, s datastore.Selector, after int64) (events []datastore.Event) {
-	for _, c := range d.history {
-		if c.revision <= after {
-			continue
-		}
+	first := sort.Search(len(d.history), func(i int) bool { return d.history[i].revision > after })
+	for _, c := range d.history[first:] {
 		if matches(kind, s, c.now) {
 			events = append(events, datastore.Event{Object: c.now.Object})
 		} else if matches(kind, s, c.old) {

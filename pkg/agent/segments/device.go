@@ -13,7 +13,7 @@ import (
 	"github.com/underlay-cni/underlay/pkg/vxlan"
 )
 
-// withLocks runs f while no plugin creates or deletes the segment. used says whether an attachment needs it.
+// withLocks runs f while no plugin creates or deletes the segment. used says whether an attachment needs it. The caller holds t.mu.
 func (t *Task) withLocks(ctx context.Context, parent string, vni int, f func(used bool) error) error {
 	ctx, cancel := context.WithTimeout(ctx, lockTimeout)
 	defer cancel()
@@ -21,7 +21,9 @@ func (t *Task) withLocks(ctx context.Context, parent string, vni int, f func(use
 		if name == "" {
 			continue
 		}
+		t.mu.Unlock()
 		unlock, err := fileutil.LockParent(ctx, t.Ledger.RunDir(), name)
+		t.mu.Lock()
 		if err != nil {
 			return err
 		}
@@ -69,8 +71,12 @@ func (t *Task) ensureDevices(ctx context.Context, vni int, s *segment) error {
 		if want.MTU < maxMTU && want.MTU == s.maxMTU {
 			want.MTU = maxMTU
 		}
-		if _, err := want.Apply(t.Netns); err != nil {
+		created, err := want.Apply(t.Netns)
+		if err != nil {
 			return err
+		}
+		if created || !reflect.DeepEqual(before, want) {
+			s.table = nil // the kernel may have lost entries, or refuse others
 		}
 		s.device, s.maxMTU = want, maxMTU
 		return vxlan.MirrorARP(t.Netns, vni)

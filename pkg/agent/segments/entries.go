@@ -3,7 +3,6 @@ package segments
 import (
 	"context"
 	"fmt"
-	"net/netip"
 	"slices"
 	"strings"
 
@@ -11,12 +10,15 @@ import (
 	"github.com/underlay-cni/underlay/pkg/agent/api"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
+	"github.com/underlay-cni/underlay/pkg/poolblocks"
 	"github.com/underlay-cni/underlay/pkg/vxlan"
 )
 
-// writeEntries writes the neighbour and FDB entries of a segment. It returns the first error only, and sets moreErrors.
-func (t *Task) writeEntries(ctx context.Context, c state.Cluster, vni int, s *segment) error {
-	if !c.Synced || c.OwnNodeOnly || slices.ContainsFunc(s.pools, func(uid string) bool { return c.SegmentBlocks[uid] == nil }) {
+// writeEntries writes the neighbour and FDB entries of a segment that have changed. It returns the first error only, and sets moreErrors.
+// With onlyBlocks, nothing but blocks has changed since the last Sync.
+func (t *Task) writeEntries(ctx context.Context, c state.Cluster, vni int, s *segment, onlyBlocks bool) error {
+	s.current = s.current && onlyBlocks
+	if !c.Synced || c.OwnNodeOnly || slices.ContainsFunc(s.pools, func(uid string) bool { return c.SegmentBlocks[uid] == poolblocks.View{} }) {
 		return nil // nothing is known of other nodes, or not yet
 	}
 	if s.entries == nil {
@@ -27,20 +29,26 @@ func (t *Task) writeEntries(ctx context.Context, c state.Cluster, vni int, s *se
 		r.Start()
 		s.entries = r
 	}
-	nodes := t.nodes(c, vni, s)
-	s.status.Nodes, s.vteps, s.known = nodes, nil, true
-	var peers []vxlan.Peer
-	known := make(map[netip.Addr]bool)
-	for _, n := range nodes {
-		if n.Node != t.Node && n.Reason == "" && !known[n.VTEP] {
-			known[n.VTEP] = true
-			s.vteps = append(s.vteps, n.VTEP)
-			peers = append(peers, vxlan.Peer{Name: n.Hostname, VTEP: n.VTEP})
+	first := s.table == nil
+	if first {
+		s.table, s.blocks, s.current = newEndpointTable(vni, t.Node), make(map[string]poolblocks.View), false
+	}
+	if !s.current {
+		s.status.Nodes, s.known, s.current = t.nodes(c, vni, s), true, true
+		s.table.setNodes(s.status.Nodes)
+		s.table.setOwn(s.endpoints)
+		s.vteps = nil
+		for _, p := range s.table.peers() {
+			s.vteps = append(s.vteps, p.VTEP)
 		}
 	}
-	s.status.Endpoints = t.endpoints(c, s, nodes)
-	reachable := t.reachable(s.status.Endpoints, nodes)
-	err := s.entries.Apply(ctx, vxlan.EndpointEntries(vni, peers, reachable))
+	s.readBlocks(c)
+	var err error
+	if set, keys := s.table.takeChanges(); first {
+		err = s.entries.Apply(ctx, set)
+	} else {
+		err = s.entries.Update(ctx, set, keys)
+	}
 	if joined, ok := err.(interface{ Unwrap() []error }); ok && s.entries.Err() == nil { // one cause may concern all entries
 		all := joined.Unwrap()
 		err, s.moreErrors = all[0], len(all)-1
@@ -48,34 +56,24 @@ func (t *Task) writeEntries(ctx context.Context, c state.Cluster, vni int, s *se
 	return err
 }
 
-// reachable returns the endpoints to which this node can send. Of an endpoint with several addresses there is one, since it has one FDB entry.
-func (t *Task) reachable(endpoints []api.Endpoint, nodes []api.SegmentNode) (out []vxlan.Endpoint) {
-	vteps := make(map[datastore.NodeID]netip.Addr, len(nodes))
-	for _, n := range nodes {
-		if n.Node != t.Node {
-			vteps[n.Node] = n.VTEP
+// readBlocks passes the blocks to the table that have changed since it got the last ones.
+func (s *segment) readBlocks(c state.Cluster) {
+	for uid := range s.blocks {
+		if !slices.Contains(s.pools, uid) {
+			s.table.removePool(uid)
+			delete(s.blocks, uid)
 		}
 	}
-	type key struct {
-		mac  vxlan.MAC
-		vtep netip.Addr
-	}
-	indexes := make(map[key]int)
-	for _, e := range endpoints {
-		mac, err := vxlan.ParseMAC(e.MAC)
-		if e.Reason != "" || err != nil {
-			continue
-		}
-		k := key{mac, vteps[e.Node]}
-		i, ok := indexes[k]
+	for _, uid := range s.pools {
+		now := c.SegmentBlocks[uid]
+		blocks, ok := now.Since(s.blocks[uid])
 		if !ok {
-			i = len(out)
-			indexes[k] = i
-			out = append(out, vxlan.Endpoint{Peer: e.Hostname, MAC: mac, VTEP: k.vtep})
+			s.table.removePool(uid)
+			blocks = now.All()
 		}
-		out[i].Addrs = append(out[i].Addrs, e.Address)
+		s.table.setBlocks(uid, blocks)
+		s.blocks[uid] = now
 	}
-	return out
 }
 
 // nodes returns the nodes in a segment, this one first.
@@ -101,45 +99,21 @@ func (t *Task) nodes(c state.Cluster, vni int, s *segment) []api.SegmentNode {
 	return out
 }
 
-// endpoints returns the attachments in a segment: those of this node from the ledger, others from the blocks of their pools. If several
-// nodes have the same address or MAC, this node's attachments count, then the newest block.
-func (t *Task) endpoints(c state.Cluster, s *segment, nodes []api.SegmentNode) []api.Endpoint {
-	out := []api.Endpoint{}
-	for _, e := range s.endpoints {
-		out = append(out, api.Endpoint{Node: t.Node, Hostname: t.Hostname, MAC: strings.ToLower(e.mac), Address: e.address})
-	}
-	var blocks []datastore.Block
-	for _, pool := range s.pools {
-		blocks = append(blocks, c.SegmentBlocks[pool]...)
-	}
-	slices.SortFunc(blocks, func(a, b datastore.Block) int { return int(min(max(b.Revision-a.Revision, -1), 1)) })
-	byID := make(map[datastore.NodeID]api.SegmentNode, len(nodes))
-	for _, n := range nodes {
-		byID[n.Node] = n
-	}
-	macs, addresses := make(map[string]datastore.NodeID), make(map[netip.Addr]bool)
-	for _, e := range out {
-		macs[e.MAC], addresses[e.Address] = t.Node, true
-	}
-	for _, b := range blocks {
-		if b.MAC == "" || b.Node == t.Node || addresses[b.CIDR.Addr()] {
-			continue
+// Endpoints returns the attachments in a segment: those of this node from the ledger, others from the blocks of their pools. It is safe
+// for concurrent use.
+func (t *Task) Endpoints(vni int) []api.Endpoint {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	s, out := t.segments[vni], []api.Endpoint{}
+	switch {
+	case s == nil:
+	case s.table != nil:
+		return s.table.list()
+	default:
+		for _, e := range s.endpoints {
+			out = append(out, api.Endpoint{Node: t.Node, Hostname: t.Hostname, MAC: e.mac, Address: e.address})
 		}
-		mac := strings.ToLower(b.MAC)
-		node, ok := byID[b.Node]
-		if !ok {
-			continue // an attachment of the pool outside the segment
-		}
-		e := api.Endpoint{Node: b.Node, Hostname: node.Hostname, MAC: mac, Address: b.CIDR.Addr(), Reason: node.Reason}
-		if other, known := macs[mac]; known && other != b.Node {
-			e.Reason = fmt.Sprintf("its MAC address is now on node %s", other)
-		}
-		if e.Reason == "" {
-			macs[mac], addresses[e.Address] = b.Node, true
-		}
-		out = append(out, e)
 	}
-	slices.SortFunc(out, func(a, b api.Endpoint) int { return a.Address.Compare(b.Address) })
 	return out
 }
 
@@ -149,12 +123,6 @@ func (t *Task) setStatus(c state.Cluster, vni int, s *segment) {
 	st.VNI, st.Port, st.Parent, st.VTEP, st.MTU = vni, s.port, s.parent, s.device.Local, s.device.MTU
 	if st.Nodes == nil {
 		st.Nodes = []api.SegmentNode{{Node: t.Node, Hostname: t.Hostname, VTEP: s.device.Local, Port: s.port}}
-	}
-	if st.Endpoints == nil || !c.Configured {
-		st.Endpoints = []api.Endpoint{}
-		for _, e := range s.endpoints {
-			st.Endpoints = append(st.Endpoints, api.Endpoint{Node: t.Node, Hostname: t.Hostname, MAC: e.mac, Address: e.address})
-		}
 	}
 	st.Network, st.Reason = "", ""
 	switch {

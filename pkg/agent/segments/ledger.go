@@ -16,13 +16,13 @@ type ledgerSegment struct {
 	parent, lockedInterface string
 	port                    int
 	since                   time.Time
-	endpoints               []endpoint
+	endpoints               []ownEndpoint
 	// pools, by UID, that the attachments have their addresses from.
 	pools []string
 }
 
-// endpoint is an attachment of this node.
-type endpoint struct {
+// ownEndpoint is an address of an attachment of this node.
+type ownEndpoint struct {
 	mac     string
 	address netip.Addr
 }
@@ -50,7 +50,7 @@ func segmentsOf(all []ipam.AttachmentRecord) map[int]ledgerSegment {
 			continue
 		}
 		for _, addr := range a.Addresses {
-			w.endpoints = append(w.endpoints, endpoint{a.MAC, addr})
+			w.endpoints = append(w.endpoints, ownEndpoint{a.MAC, addr})
 		}
 		if a.PoolUID != "" && !slices.Contains(w.pools, a.PoolUID) {
 			w.pools = append(w.pools, a.PoolUID)

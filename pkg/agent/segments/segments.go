@@ -4,6 +4,7 @@
 //   - This node is in a segment while the ledger has an attachment of it. Its record in the datastore has the VTEPs.
 //   - Endpoints on other nodes are the blocks of the pools that the segment's attachments have their addresses from. Packets to an
 //     address that is in none of them go to all nodes of the segment.
+//   - A changed block changes only its own entries, at a cost that does not depend on the size of the segment.
 //   - While the datastore cannot be reached, the last entries stay. Without a datastore a segment is kept, and has no other nodes.
 package segments
 
@@ -15,6 +16,7 @@ import (
 	"maps"
 	"net/netip"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -24,6 +26,7 @@ import (
 	"github.com/underlay-cni/underlay/pkg/agent/api"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/netns"
+	"github.com/underlay-cni/underlay/pkg/poolblocks"
 	"github.com/underlay-cni/underlay/pkg/rtnl"
 	"github.com/underlay-cni/underlay/pkg/vxlan"
 )
@@ -46,9 +49,12 @@ type Config struct {
 // Task keeps the segments of this node; see the package comment.
 type Task struct {
 	Config
-	host     *rtnl.Handle
+	host  *rtnl.Handle
+	count prometheus.Gauge
+
+	// mu is for Endpoints. Sync holds it, except while it waits for the locks of plugins.
+	mu       sync.Mutex
 	segments map[int]*segment // by VNI
-	count    prometheus.Gauge
 }
 
 // segment is one that this node has attachments in.
@@ -57,7 +63,12 @@ type segment struct {
 	device  vxlan.Segment // as it was created; zero if it was not
 	maxMTU  int           // that the parent allowed then
 	entries *vxlan.EntryReconciler
-	status  api.Segment
+	// table is what entries has got; nil until it has. blocks says how far it has the blocks of each pool, and current that it has the nodes
+	// and the own endpoints of the last Sync.
+	table   *endpointTable
+	blocks  map[string]poolblocks.View
+	current bool
+	status  api.Segment  // without endpoints
 	vteps   []netip.Addr // of other nodes
 	known   bool         // the nodes of the segment have been read from the datastore
 	err     error
@@ -78,8 +89,11 @@ func New(c Config) *Task {
 // Schedule implements state.Task.
 func (t *Task) Schedule() state.Schedule {
 	return state.Schedule{Name: "segments", Failure: "segments are not complete", MinInterval: 5 * time.Millisecond,
-		On: state.Attachments | state.Interfaces | state.Networks | state.Nodes | state.SegmentBlocks}
+		On: inputs | state.SegmentBlocks}
 }
+
+// inputs are the parts that segments depend on, but for blocks.
+const inputs = state.Attachments | state.Interfaces | state.Networks | state.Nodes
 
 // Start implements state.Starter.
 func (t *Task) Start(context.Context, func()) (err error) {
@@ -98,6 +112,11 @@ func (t *Task) Stop(context.Context) error {
 
 // Sync implements state.Task.
 func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status, err error) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if !now.Changed.Has(inputs|state.Resync) && t.syncBlocks(ctx, now.Cluster) {
+		return out, nil // the last result stays
+	}
 	wants, mayBeUnused := segmentsOf(now.Ledger.Attachments), now.Changed.Has(state.Interfaces)
 	for vni, s := range t.segments {
 		if _, wanted := wants[vni]; !wanted {
@@ -117,7 +136,7 @@ func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status,
 		}
 		s.ledgerSegment = wants[vni]
 		if s.err, s.moreErrors = t.ensureDevices(ctx, vni, s), 0; s.device.VNI != 0 {
-			s.err = errors.Join(s.err, t.writeEntries(ctx, now.Cluster, vni, s))
+			s.err = errors.Join(s.err, t.writeEntries(ctx, now.Cluster, vni, s, false))
 		}
 		if s.err != nil {
 			errs = append(errs, fmt.Errorf("segment of VNI %d: %w", vni, s.err))
@@ -130,6 +149,16 @@ func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status,
 	t.count.Set(float64(len(t.segments)))
 	out.Segments = t.result()
 	return out, errors.Join(errs...)
+}
+
+// syncBlocks is Sync after a change of nothing but blocks. It reports whether that was all: the segments were complete, and are.
+func (t *Task) syncBlocks(ctx context.Context, c state.Cluster) bool {
+	for vni, s := range t.segments {
+		if s.err != nil || !s.current || t.writeEntries(ctx, c, vni, s, true) != nil {
+			return false
+		}
+	}
+	return true
 }
 
 func (t *Task) result() *state.Segments {

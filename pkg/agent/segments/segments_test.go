@@ -1,27 +1,23 @@
 package segments
 
 import (
-	"errors"
 	"fmt"
 	"log/slog"
 	"net/netip"
-	"runtime"
 	"slices"
 	"strings"
 	"testing"
-	"testing/synctest"
-	"time"
 
 	"github.com/google/go-cmp/cmp"
-	"golang.org/x/sys/unix"
 
 	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/ipam/datastore/datastoretest"
-	"github.com/underlay-cni/underlay/pkg/agent/api"
+	"github.com/underlay-cni/underlay/ipam/ledger"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/agent/state/statetest"
 	"github.com/underlay-cni/underlay/pkg/netns"
+	"github.com/underlay-cni/underlay/pkg/poolblocks"
 	"github.com/underlay-cni/underlay/pkg/rtnl"
 	"github.com/underlay-cni/underlay/pkg/testutil"
 	"github.com/underlay-cni/underlay/pkg/vxlan"
@@ -75,63 +71,41 @@ func TestEndpoints(t *testing.T) {
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel()
-			synctest.Test(t, func(t *testing.T) {
-				c := datastore.Client{Backend: datastoretest.NewFake()}
-				for id, vtep := range tt.vteps {
-					addNode(t, c, id, vtep)
+			c := datastore.Client{Backend: datastoretest.NewFake()}
+			for id, vtep := range tt.vteps {
+				addNode(t, c, id, vtep)
+			}
+			all, err := c.Nodes(t.Context())
+			must(t, err)
+			s := &segment{ledgerSegment: ledgerSegment{port: 8472}}
+			s.device = vxlan.Segment{Device: vxlan.Device{VNI: 7, Local: netip.MustParseAddr("192.0.2.1")}}
+			nodes := New(Config{Node: "n1", Hostname: "h1"}).nodes(state.Cluster{Nodes: all}, 7, s)
+			table := newEndpointTable(7, "n1")
+			table.setNodes(nodes)
+			table.setOwn([]ownEndpoint{{"02:00:00:00:00:01", netip.MustParseAddr("10.9.0.1")}})
+			addBlocks(t, c, tt.blocks...)
+			blocks, err := c.Blocks(t.Context(), datastore.Selector{})
+			must(t, err)
+			for _, b := range blocks {
+				table.setBlocks("pool", []poolblocks.Block{{CIDR: b.CIDR, Node: b.Node, MAC: b.MAC, Revision: b.Revision}})
+			}
+			var lines []string
+			for _, n := range nodes {
+				if n.Reason != "" {
+					lines = append(lines, n.Hostname+": "+n.Reason)
 				}
-				addBlocks(t, c, tt.blocks...)
-				cache := datastore.NewCache(c.Backend)
-				cache.SelectBlocks("test", datastore.Selector{Pool: "pool"})
-				go cache.Run(t.Context())
-				synctest.Wait()
-				blocks, _ := cache.Blocks(datastore.Selector{Pool: "pool"})
-				cluster := state.Cluster{Nodes: cache.Nodes(), SegmentBlocks: map[string][]datastore.Block{"pool": blocks}}
-				task := New(Config{Node: "n1", Hostname: "h1"})
-				s := &segment{ledgerSegment: ledgerSegment{port: 8472, pools: []string{"pool"}, endpoints: []endpoint{{"02:00:00:00:00:01", netip.MustParseAddr("10.9.0.1")}}}}
-				s.device = vxlan.Segment{Device: vxlan.Device{VNI: 7, Local: netip.MustParseAddr("192.0.2.1")}}
-				nodes := task.nodes(cluster, 7, s)
-				var lines []string
-				for _, n := range nodes {
-					if n.Reason != "" {
-						lines = append(lines, n.Hostname+": "+n.Reason)
-					}
+			}
+			for _, e := range table.list() {
+				line := fmt.Sprintf("%s %s %s", e.Address, strings.TrimPrefix(e.MAC, "02:00:00:00:00:"), e.Hostname)
+				if reason, _, _ := strings.Cut(e.Reason, " VXLAN on UDP port"); reason != "" {
+					line += ": " + reason
 				}
-				for _, e := range task.endpoints(cluster, s, nodes) {
-					line := fmt.Sprintf("%s %s %s", e.Address, strings.TrimPrefix(e.MAC, "02:00:00:00:00:"), e.Hostname)
-					if e.Reason != "" {
-						line += ": " + strings.Replace(e.Reason, " VXLAN on UDP port 4789, and this node on port 8472; configure the same port", "", 1)
-						line = strings.Replace(line, " VXLAN on UDP port 1, and this node on port 8472; configure the same port", "", 1)
-					}
-					lines = append(lines, line)
-				}
-				if diff := cmp.Diff(tt.want, strings.Join(lines, "\n")); diff != "" {
-					t.Errorf("(-want +got):\n%s", diff)
-				}
-			})
+				lines = append(lines, line)
+			}
+			if diff := cmp.Diff(tt.want, strings.Join(lines, "\n")); diff != "" {
+				t.Errorf("(-want +got):\n%s", diff)
+			}
 		})
-	}
-}
-
-// TestManyEndpoints: endpoints are not compared with each other, which would take half a minute.
-func TestManyEndpoints(t *testing.T) {
-	t.Parallel()
-	nodes, endpoints := make([]api.SegmentNode, 5_000), make([]api.Endpoint, 200_000)
-	for i := range nodes {
-		nodes[i] = api.SegmentNode{Node: datastore.NodeID(fmt.Sprintf("n%04d", i)), VTEP: netip.AddrFrom4([4]byte{192, 0, byte(i >> 8), byte(i)})}
-	}
-	for i := range endpoints {
-		mac := vxlan.MAC{2, 0, 0, byte(i >> 16), byte(i >> 8), byte(i)}
-		endpoints[i] = api.Endpoint{Node: nodes[i%len(nodes)].Node, MAC: mac.String(), Address: netip.AddrFrom4([4]byte{10, byte(i >> 16), byte(i >> 8), byte(i)})}
-	}
-	runtime.LockOSThread() // for its processor time, which other tests do not change
-	defer runtime.UnlockOSThread()
-	var before, after unix.Rusage
-	err := unix.Getrusage(unix.RUSAGE_THREAD, &before)
-	got := len((&Task{}).reachable(endpoints, nodes))
-	err = errors.Join(err, unix.Getrusage(unix.RUSAGE_THREAD, &after))
-	if took := time.Duration(after.Utime.Nano() - before.Utime.Nano()); err != nil || got != len(endpoints) || took > 10*time.Second {
-		t.Errorf("%d endpoints after %s, %v", got, took, err)
 	}
 }
 
@@ -173,19 +147,7 @@ func TestSegments(t *testing.T) {
 	addNode(t, c, "n2", "192.0.2.2 8472")
 	addBlocks(t, c, "n2 10.9.0.2 02")
 
-	l := statetest.NewLedger(t.TempDir())
-	pool, err := ipam.Load([]byte(`{"subnet":"10.9.0.0/24"}`), "red", nil)
-	must(t, err)
-	pool.Pool.UID = "pool"
-	must(t, l.SetPools(t.Context(), []ipam.Pool{pool.Pool}))
-	must(t, l.AddBlock(t.Context(), "pool", netip.MustParsePrefix("10.9.0.3/32"), 1, ""))
-	segment := ipam.AttachmentID{Network: "red/vxlan", ContainerID: "c", IfName: "eth0"}
-	_, err = l.Allocate(t.Context(), ipam.AllocateRequest{Attachment: segment, Shared: ipam.SharedResources{Parent: "eth1", Segment: ipam.Segment{VNI: 7, Port: 8472}, KeepsSegment: true}})
-	must(t, err)
-	_, err = l.Allocate(t.Context(), ipam.AllocateRequest{Attachment: ipam.AttachmentID{Network: "red", ContainerID: "c", IfName: "eth0"}, ClusterPool: "red",
-		MAC: "02:00:00:00:00:03", Shared: ipam.SharedResources{Parent: "lg7", Segment: ipam.Segment{VNI: 7}}})
-	must(t, err)
-
+	l := newLedger(t)
 	task := New(Config{Node: "n1", Hostname: "h1", Ledger: l, Log: slog.New(slog.DiscardHandler), Netns: ns})
 	store, _ := statetest.Run(t, state.Config{Ledger: l, Cache: datastore.NewCache(c.Backend), Node: "n1", Netns: ns}, task)
 	testutil.Eventually(t, "a result", func() bool { return store.Snapshot().Segments != nil })
@@ -233,13 +195,31 @@ func TestSegments(t *testing.T) {
 		return strings.Contains(reason, "2001:db8:9::2") && !strings.Contains(reason, "2001:db8:9::3") && strings.HasSuffix(reason, " (and 2 more)")
 	})
 
-	for _, at := range []ipam.AttachmentID{segment, {Network: "red", ContainerID: "c", IfName: "eth0"}} {
+	for _, at := range []ipam.AttachmentID{{Network: "red/vxlan", ContainerID: "c", IfName: "eth0"}, {Network: "red", ContainerID: "c", IfName: "eth0"}} {
 		_, err := l.Release(t.Context(), ipam.ReleaseRequest{Attachment: at})
 		must(t, err)
 	}
 	testutil.Eventually(t, "the devices to be deleted", func() bool {
 		return !strings.Contains(testutil.Exec(t, ns, "ip", "-o", "link"), "br7") && fmt.Sprint(result().VTEPs) == "[]" && len(result().All) == 0
 	})
+}
+
+// newLedger returns a ledger with an attachment in the segment with VNI 7, which has 10.9.0.3 of the pool "pool".
+func newLedger(t *testing.T) *ledger.Ledger {
+	t.Helper()
+	l := statetest.NewLedger(t.TempDir())
+	pool, err := ipam.Load([]byte(`{"subnet":"10.9.0.0/24"}`), "red", nil)
+	must(t, err)
+	pool.Pool.UID = "pool"
+	must(t, l.SetPools(t.Context(), []ipam.Pool{pool.Pool}))
+	must(t, l.AddBlock(t.Context(), "pool", netip.MustParsePrefix("10.9.0.3/32"), 1, ""))
+	_, err = l.Allocate(t.Context(), ipam.AllocateRequest{Attachment: ipam.AttachmentID{Network: "red/vxlan", ContainerID: "c", IfName: "eth0"},
+		Shared: ipam.SharedResources{Parent: "eth1", Segment: ipam.Segment{VNI: 7, Port: 8472}, KeepsSegment: true}})
+	must(t, err)
+	_, err = l.Allocate(t.Context(), ipam.AllocateRequest{Attachment: ipam.AttachmentID{Network: "red", ContainerID: "c", IfName: "eth0"}, ClusterPool: "red",
+		MAC: "02:00:00:00:00:03", Shared: ipam.SharedResources{Parent: "lg7", Segment: ipam.Segment{VNI: 7}}})
+	must(t, err)
+	return l
 }
 
 // newHost returns a namespace whose eth1 has the address 192.0.2.1.

@@ -63,6 +63,8 @@ type APIConfig struct {
 	// agent without a datastore.
 	Routing Routing
 	BGP     BGP
+	// Endpoints is segments.Task.Endpoints: a list of 50,000 is made only when a client wants it.
+	Endpoints func(vni int) []api.Endpoint
 	// Translations is kube.Client.Translations; nil without Kubernetes.
 	Translations func(ctx context.Context, addr netip.Addr, own bool) ([]api.Translation, error)
 }
@@ -162,7 +164,11 @@ func (s *API) handler() http.Handler {
 	})
 	mux.HandleFunc("GET /v1/status", func(w http.ResponseWriter, r *http.Request) { write(w, http.StatusOK, s.status(r.Context())) })
 	mux.HandleFunc("GET /v1/segments", func(w http.ResponseWriter, _ *http.Request) {
-		write(w, http.StatusOK, append([]api.Segment{}, cmp.Or(s.State.Snapshot().Segments, &state.Segments{}).All...))
+		all := append([]api.Segment{}, cmp.Or(s.State.Snapshot().Segments, &state.Segments{}).All...)
+		for i := range all {
+			all[i].Endpoints = s.Endpoints(all[i].VNI)
+		}
+		write(w, http.StatusOK, all)
 	})
 	mux.HandleFunc("GET /v1/isolations", func(w http.ResponseWriter, _ *http.Request) {
 		write(w, http.StatusOK, append([]api.Isolation{}, cmp.Or(s.State.Snapshot().Policies, &state.Policies{}).Isolations...))

@@ -105,7 +105,7 @@ func start(t *testing.T, s *tasks, change func(*APIConfig)) (*API, *api.Client) 
 	store, _ := statetest.Run(t, state.Config{Ledger: l.Ledger}, s)
 	must(t, store.Wait(t.Context(), func(now *state.Snapshot) bool { return len(now.Pending) == 0 && now.Ledger.ID != "" }))
 	c := APIConfig{Config: config.Config{Node: "n1", Hostname: "h1", RunDir: l.RunDir()}, Version: "v1", Ledger: l.Ledger, State: store, Log: log, Events: event.NewLog(log, reg), Registry: reg,
-		Pending: func() []string { return s.pending }, Routing: s}
+		Pending: func() []string { return s.pending }, Routing: s, Endpoints: func(int) []api.Endpoint { return []api.Endpoint{{Node: "n2"}} }}
 	if change != nil {
 		change(&c)
 	}
@@ -139,7 +139,7 @@ func TestAPI(t *testing.T) {
 		t.Errorf("isolations: %v (-want +got):\n%s", err, diff)
 	}
 	segments, err := c.Segments(ctx)
-	if err != nil || len(segments) != 1 || segments[0].VNI != 7 {
+	if err != nil || len(segments) != 1 || segments[0].VNI != 7 || len(segments[0].Endpoints) != 1 {
 		t.Errorf("segments: %v, %v", segments, err)
 	}
 

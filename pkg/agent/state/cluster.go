@@ -11,6 +11,7 @@ import (
 
 	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/pkg/agent/event"
+	"github.com/underlay-cni/underlay/pkg/poolblocks"
 )
 
 // poolStatusInterval is how often the status of pools is read, whose changes the cache does not report.
@@ -40,7 +41,7 @@ type Cluster struct {
 	OwnState []datastore.NodeState
 	// SegmentBlocks has the blocks of the pools that this node's attachments in segments have their addresses from, by
 	// the UID of the pool. A pool is missing until they have been listed.
-	SegmentBlocks map[string][]datastore.Block
+	SegmentBlocks map[string]poolblocks.View
 	// Topology is nil until the datastore has been read once.
 	Topology *Topology
 	// VXLANSources has the inner source addresses of packets that nodes themselves send over VXLAN, each with the
@@ -53,15 +54,18 @@ type clusterReader struct {
 	*Store
 	ownNodeOnly bool
 
-	cache *datastore.Cache
+	cache  *datastore.Cache
+	blocks *poolblocks.Follower
+	// routedUIDs are those of routedPools when the cache was last synced.
+	routedUIDs []string
 	// The last Topology was made from inputs, and from the blocks in routed, by pool.
 	inputs Cluster
-	routed map[string][]datastore.Block
+	routed map[string]poolblocks.View
 }
 
 // followCluster runs the cache, and keeps Cluster up to date until ctx ends.
 func (s *Store) followCluster(ctx context.Context) {
-	r := clusterReader{Store: s, cache: s.conf.Cache}
+	r := clusterReader{Store: s, cache: s.conf.Cache, blocks: poolblocks.NewFollower(s.conf.Cache, s.conf.Controller, s.conf.Log)}
 	changed := r.cache.Subscribe()
 	r.cache.SelectBlocks("own", datastore.Selector{Node: s.conf.Node})
 	r.cache.SelectNodeStates("own", datastore.Selector{Name: string(s.conf.Node)})
@@ -74,6 +78,7 @@ func (s *Store) followCluster(ctx context.Context) {
 	var running sync.WaitGroup
 	defer running.Wait()
 	running.Go(func() { _ = r.cache.Run(ctx) })
+	running.Go(func() { r.blocks.Run(ctx) })
 	errs, tick := event.ErrorLog{Log: s.conf.Log}, time.NewTicker(poolStatusInterval)
 	defer tick.Stop()
 	for {
@@ -85,6 +90,7 @@ func (s *Store) followCluster(ctx context.Context) {
 			s.publish(func(next *Snapshot) Part { return replace(&next.Cluster.Pools, pools, Pools) })
 			continue
 		case <-changed:
+		case <-r.blocks.Changed():
 		case <-s.segmentsChanged:
 		}
 		began := time.Now()
@@ -93,27 +99,38 @@ func (s *Store) followCluster(ctx context.Context) {
 	}
 }
 
-// read publishes what the cache has, and returns it. It also selects the blocks that the cache follows.
+// read publishes what the cache has, and returns it. It also selects the pools whose blocks are followed.
 func (r *clusterReader) read() Cluster {
 	last := r.Snapshot()
 	c, status := last.Cluster, r.cache.Status() // first: what is read after it is at least as complete
+	pools, networks := r.cache.Pools(), r.cache.Networks()
+	inSegments, routed := segmentPools(last.Ledger.Contents), r.routedUIDs
+	if status.Synced {
+		routed = nil
+		for _, p := range routedPools(Cluster{CacheStatus: status, Pools: pools, Networks: networks}) {
+			routed = append(routed, p.UID)
+		}
+		r.routedUIDs = routed
+	}
+	blocks := r.blocks.Follow(slices.Concat(inSegments, routed))
+	status.Invalid, status.Err = append(status.Invalid, blocks.Invalid...), cmp.Or(status.Err, blocks.Err)
 	slices.SortFunc(status.Invalid, func(a, b *datastore.InvalidObject) int {
 		return cmp.Or(cmp.Compare(a.Kind, b.Kind), cmp.Compare(a.Name, b.Name))
 	})
 	own, _ := r.cache.Blocks(datastore.Selector{Node: r.conf.Node})
 	state, _ := r.cache.NodeStates(datastore.Selector{Name: string(r.conf.Node)})
 	changed := update(&c.CacheStatus, status, clusterParts) | replace(&c.OwnBlocks, own, OwnBlocks) |
-		replace(&c.Pools, r.cache.Pools(), Pools) | replace(&c.Networks, r.cache.Networks(), Networks) |
+		replace(&c.Pools, pools, Pools) | replace(&c.Networks, networks, Networks) |
 		replace(&c.Nodes, r.cache.Nodes(), Nodes) | replace(&c.OwnState, state, OwnState) |
 		replace(&c.BGPConfigurations, r.cache.BGPConfigurations(), BGPConfigurations) | replace(&c.Controllers, r.cache.Controllers(), Controllers)
 	if set := r.cache.ServiceAddresses(); set != nil && set != c.ServiceAddresses {
 		c.ServiceAddresses, changed = set, changed|ServiceAddresses
 	}
-	if blocks := r.blocksOf("segments", segmentPools(last.Ledger.Contents)); !maps.EqualFunc(c.SegmentBlocks, blocks, same) {
-		c.SegmentBlocks, changed = blocks, changed|SegmentBlocks
+	if views := only(blocks.Pools, inSegments); !maps.Equal(c.SegmentBlocks, views) {
+		c.SegmentBlocks, changed = views, changed|SegmentBlocks
 	}
 	if c.OwnNodeOnly = r.ownNodeOnly; c.Synced && !r.selectAllNodes(c, last.Ledger.Contents) {
-		changed |= r.readTopology(&c)
+		changed |= r.readTopology(&c, only(blocks.Pools, routed))
 	}
 	r.publish(func(next *Snapshot) Part {
 		next.Cluster = c
@@ -123,17 +140,16 @@ func (r *clusterReader) read() Cluster {
 }
 
 // readTopology makes the Topology again if one of its inputs has changed.
-func (r *clusterReader) readTopology(c *Cluster) Part {
-	var uids []string
-	for _, p := range routedPools(*c) {
-		uids = append(uids, p.UID)
-	}
-	blocks := r.blocksOf("routing", uids)
-	if last := r.inputs; c.Topology != nil && maps.EqualFunc(r.routed, blocks, same) && same(last.Pools, c.Pools) &&
+func (r *clusterReader) readTopology(c *Cluster, views map[string]poolblocks.View) Part {
+	if last := r.inputs; c.Topology != nil && maps.Equal(r.routed, views) && same(last.Pools, c.Pools) &&
 		same(last.Networks, c.Networks) && same(last.Nodes, c.Nodes) && slices.Equal(last.Invalid, c.Invalid) {
 		return 0
 	}
-	r.inputs, r.routed = *c, blocks
+	r.inputs, r.routed = *c, views
+	blocks := make(map[string][]poolblocks.Block)
+	for uid, v := range views {
+		blocks[uid] = v.All()
+	}
 	changed := update(&c.Topology, newTopology(*c, r.conf.Node, r.conf.PrimaryNetwork, blocks), Routed)
 	if !c.Topology.Incomplete {
 		changed |= update(&c.VXLANSources, c.Topology.vxlanSources(), Sources)
@@ -141,19 +157,10 @@ func (r *clusterReader) readTopology(c *Cluster) Part {
 	return changed
 }
 
-// blocksOf has the cache follow the blocks of some pools, and returns those that it has listed, by the UID of the pool.
-func (r *clusterReader) blocksOf(user string, pools []string) map[string][]datastore.Block {
-	var selectors []datastore.Selector
-	for _, uid := range pools {
-		selectors = append(selectors, datastore.Selector{Pool: uid})
-	}
-	r.cache.SelectBlocks(user, selectors...)
-	out := make(map[string][]datastore.Block)
-	for _, s := range selectors {
-		if blocks, listed := r.cache.Blocks(s); listed {
-			out[s.Pool] = blocks
-		}
-	}
+// only returns the views of some pools.
+func only(all map[string]poolblocks.View, uids []string) map[string]poolblocks.View {
+	out := maps.Clone(all)
+	maps.DeleteFunc(out, func(uid string, _ poolblocks.View) bool { return !slices.Contains(uids, uid) })
 	return out
 }
 

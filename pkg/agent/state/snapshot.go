@@ -222,7 +222,7 @@ type Path struct {
 
 // Segments is the result of package segments.
 type Segments struct {
-	// All has the segments that this node has attachments in, by VNI.
+	// All has the segments that this node has attachments in, by VNI, without their endpoints.
 	All []api.Segment
 	// VTEPs of this node in those whose devices exist; not nil.
 	VTEPs []datastore.VTEP

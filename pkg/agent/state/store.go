@@ -15,6 +15,7 @@ import (
 	"github.com/underlay-cni/underlay/ipam/ledger"
 	"github.com/underlay-cni/underlay/pkg/agent/event"
 	"github.com/underlay-cni/underlay/pkg/netns"
+	"github.com/underlay-cni/underlay/pkg/stream"
 )
 
 // Config of a Store. Ledger and Log are required.
@@ -27,6 +28,8 @@ type Config struct {
 	// Cache of the datastore, which the Store runs, and the ID of this node there. Cache is nil without a datastore.
 	Cache *datastore.Cache
 	Node  datastore.NodeID
+	// Controller sends the blocks of other nodes; nil on a plain host.
+	Controller *stream.Client
 	// Labels of this node. With Kubernetes, they are those of Results.Node instead.
 	Labels     map[string]string
 	Kubernetes bool

@@ -6,6 +6,7 @@ import (
 
 	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
+	"github.com/underlay-cni/underlay/pkg/poolblocks"
 	"github.com/underlay-cni/underlay/pkg/vxlan"
 )
 
@@ -66,7 +67,7 @@ func hasName(pools []datastore.Pool, name string) bool {
 }
 
 // newTopology returns the topology as a node sees it. blocks are those of routedPools that have been listed.
-func newTopology(c Cluster, self datastore.NodeID, primary string, blocks map[string][]datastore.Block) *Topology {
+func newTopology(c Cluster, self datastore.NodeID, primary string, blocks map[string][]poolblocks.Block) *Topology {
 	s := &Topology{Self: self, Nodes: make(map[datastore.NodeID]datastore.Node), Invalid: c.Invalid}
 	for _, n := range c.Nodes {
 		s.Nodes[datastore.NodeID(n.Name)] = n
@@ -109,7 +110,7 @@ func (s *Topology) addTunnel(n datastore.Network) {
 }
 
 // addInvalid sets Partial if routes may depend on an invalid node, block or network.
-func (s *Topology) addInvalid(o *datastore.InvalidObject, networks []datastore.Network, blocks map[string][]datastore.Block) {
+func (s *Topology) addInvalid(o *datastore.InvalidObject, networks []datastore.Network, blocks map[string][]poolblocks.Block) {
 	switch o.Kind {
 	case datastore.NodeKind:
 		_, known := s.Nodes[datastore.NodeID(o.Name)]
@@ -129,14 +130,14 @@ func (s *Topology) addInvalid(o *datastore.InvalidObject, networks []datastore.N
 }
 
 // readBlocks adds the blocks of the network's pool. Blocks stay nil until they have been listed.
-func (n *Network) readBlocks(byPool map[string][]datastore.Block) {
+func (n *Network) readBlocks(byPool map[string][]poolblocks.Block) {
 	blocks, listed := byPool[n.PoolUID]
 	if !listed {
 		return
 	}
 	n.Blocks = make([]Block, 0, len(blocks))
 	for _, b := range blocks {
-		if b.Node != "" && contains(n.Prefixes, b.CIDR) {
+		if contains(n.Prefixes, b.CIDR) {
 			n.Blocks = append(n.Blocks, Block{b.CIDR, b.Node})
 		}
 	}
