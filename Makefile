@@ -415,7 +415,7 @@ TEST_SCALE := go test -count=1 -timeout 60m -v ./e2e/scale/kubernetes -programs 
 test-kubernetes: PACKAGES := ca-certificates procps busybox-static bird2 containerd runc etcd-server iproute2 iputils-ping iptables nftables
 test-kubernetes: root packages kubernetes build ## tests in a Kubernetes cluster, and a small size of test-scale (RUN=TestName)
 	@$(call section,tests in Kubernetes)
-	go test -count=1 -timeout 60m ./e2e/kubernetes -programs $(KUBERNETES) -test.run '$(RUN)'
+	go test -count=1 -timeout 60m ./e2e/kubernetes -programs $(KUBERNETES) -test.run '$(RUN)' $(if $(KILL),-kill-controllers $(KILL))
 	$(TEST_SCALE) -test.run '$(RUN)'
 
 .PHONY: test-scale
@@ -436,13 +436,13 @@ upstream: packages hyperkube
 
 # Several may run at once: one builds, and the others wait for it. FOCUS and SKIP are taken as they are, with any $ in them.
 .PHONY: test-upstream
-test-upstream: root ## Kubernetes' network suite and that of ClusterNetworkPolicy (NETWORK=macvlan, PROXY=nftables, SUITE=, FOCUS=, SKIP=, JOBS=8, AGAIN=1)
+test-upstream: root ## Kubernetes' network suite and that of ClusterNetworkPolicy (NETWORK=macvlan, PROXY=nftables, SUITE=, FOCUS=, SKIP=, JOBS=8, AGAIN=1, KILL=15s)
 	@mkdir -p $(UPSTREAM)
 	flock $(UPSTREAM) $(MAKE) upstream
 	$(call section,upstream suites)
 	cd e2e/kubernetes
 	exec $(UPSTREAM)/upstream.test -test.run '^TestUpstream$$' -programs $(UPSTREAM) -network $(or $(NETWORK),macvlan) -proxy $(or $(PROXY),nftables) \
-		-suite '$(SUITE)' -focus '$(value FOCUS)' -skip '$(value SKIP)' -jobs $(or $(JOBS),8) $(if $(AGAIN),-again)
+		-suite '$(SUITE)' -focus '$(value FOCUS)' -skip '$(value SKIP)' -jobs $(or $(JOBS),8) $(if $(AGAIN),-again) $(if $(KILL),-kill-controllers $(KILL))
 
 .PHONY: conformance
 conformance: PACKAGES := ca-certificates $(GUEST)

@@ -288,13 +288,21 @@ func (c *cluster) removeCgroups() {
 // shell runs a script on a node, as its root.
 func (c *cluster) shell(n *node, script string) string {
 	c.t.Helper()
-	children, err := os.ReadFile(fmt.Sprintf("/proc/%d/task/%[1]d/children", n.init.Process.Pid)) // of unshare: the init process of the node
+	out, err := c.tryShell(n, script)
 	c.must(err)
+	return out
+}
+
+func (c *cluster) tryShell(n *node, script string) (string, error) {
+	children, err := os.ReadFile(fmt.Sprintf("/proc/%d/task/%[1]d/children", n.init.Process.Pid)) // of unshare: the init process of the node
+	if err != nil {
+		return "", err
+	}
 	out, err := exec.CommandContext(c.t.Context(), "nsenter", "--target", strings.TrimSpace(string(children)), "--mount", "--uts", "--pid", "--net", "sh", "-euc", script).CombinedOutput()
 	if err != nil {
-		c.t.Fatalf("%s: %v\n%s", script, err, out)
+		return "", fmt.Errorf("%s: %w\n%s", script, err, out)
 	}
-	return string(out)
+	return string(out), nil
 }
 
 // try runs kubectl as an administrator, on the host of the control plane.

@@ -244,6 +244,7 @@ func newPolicySuite(t *testing.T, kind string) *policySuite {
 	all := policyStep{Namespaces: maps.Clone(s.start.Namespaces), Pods: maps.Clone(s.start.Pods)}
 	all.Namespaces["marker"], all.Pods["marker/n1"], all.Pods["marker/n2"] = map[string]string{}, map[string]string{}, map[string]string{}
 	c.must(s.sync(t.Context(), all))
+	c.killControllers()
 	return s
 }
 

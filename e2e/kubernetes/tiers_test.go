@@ -48,7 +48,7 @@ spec: {tier: Admin, priority: 1, subject: {namespaces: {matchLabels: {tenant: bl
 `
 
 // TestClusterNetworkPolicy: the policy of the guide holds whatever a tenant does with its own, on the network that it names. Its CRD comes
-// and goes while the agents run.
+// and goes while the agents run, and so do the controllers.
 func TestClusterNetworkPolicy(t *testing.T) {
 	module, err := exec.Command("go", "list", "-m", "-f", "{{.Dir}}", "sigs.k8s.io/network-policy-api").Output()
 	if err != nil {
@@ -104,6 +104,7 @@ func TestClusterNetworkPolicy(t *testing.T) {
 		}
 		return err
 	})
+	c.checkControllersAway()
 	c.kubectl("delete", "-f", crd)
 	c.eventually("the policies end with their CRD", reaches(lan, true))
 }

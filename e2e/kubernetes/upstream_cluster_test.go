@@ -144,6 +144,7 @@ func startUpstreamCluster(t testing.TB, nodes int, r results) *upstreamCluster {
 		c.install("primaryNetwork=pods")
 		const object = "---\napiVersion: underlay-cni.github.io/v1alpha1\nkind: %s\nmetadata: {name: pods}\nspec: %s\n"
 		c.apply(fmt.Sprintf(object+object, "IPPool", network.pool, "Network", network.network))
+		c.killControllers()
 	}
 	c.kubectl("wait", "--for=condition=Ready", "node", "--all", "--timeout=5m")
 	c.apply(coreDNS)

@@ -29,6 +29,9 @@ type results struct{ dir string }
 func openResults(t *testing.T) results {
 	t.Helper()
 	r := results{filepath.Join(*programs, "results", *upstreamNetwork+"-"+*upstreamProxy)}
+	if *killInterval != 0 {
+		r.dir += "-kill"
+	}
 	if err := errors.Join(os.MkdirAll(r.dir, 0o755), r.append("")); err != nil {
 		t.Fatal(err)
 	}

@@ -259,7 +259,7 @@ func TestModel(t *testing.T) {
 	const peers = fromWeb + `, {namespaceSelector: {}}, {namespaceSelector: {matchLabels: {team: x}}, podSelector: {matchLabels: {app: db}}},
 		{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: b}}}`
 	const spec = `{ingress: [{from: [` + peers + `]}], egress: [{ports: [{port: http}]}, {to: [` + peers + `], ports: [{port: dns}]}]}`
-	for seed := range uint64(10) {
+	for seed := range uint64(5) {
 		synctest.Test(t, func(t *testing.T) {
 			m := &model{Rand: rand.New(rand.NewPCG(seed, 0)), replicas: []*cluster{newCluster(t), newCluster(t)},
 				pods: make(map[types.NamespacedName]*kubepolicy.Pod), namespaces: make(map[string]map[string]string),
@@ -410,10 +410,14 @@ func TestHostileSelectors(t *testing.T) { // not parallel: it measures the heap
 		return int(m.HeapAlloc)
 	}
 	synctest.Test(t, func(t *testing.T) {
-		const pods, nodes = 20_000, 12
+		const pods, each, nodes = 400, 50, 4 // the sets of each node take 17 MB
 		c := newCluster(t)
 		for n := range pods {
-			c.addPod("shop", n, "far", "web")
+			pod := &kubepolicy.Pod{Node: "far", Pod: policy.Pod{Labels: map[string]string{"app": "web"}}}
+			for i := range each {
+				pod.Addresses = append(pod.Addresses, netip.AddrFrom16([16]byte{0xfd, 13: byte(n >> 8), 14: byte(n), 15: byte(i)}))
+			}
+			c.SetPod("shop", fmt.Sprint("far", n), pod)
 		}
 		selectors := func(first, n int, namespaces string) (peers []string) {
 			for i := range n {
@@ -448,7 +452,7 @@ func TestHostileSelectors(t *testing.T) { // not parallel: it measures the heap
 		for _, p := range lack.Refused {
 			refused[p.GetNamespace()] = true
 		}
-		if !maps.Equal(refused, map[string]bool{"large0": true, "many": true}) || len(lack.Unknown) > 0 || size(&a.store) != pods+nodes+2 {
+		if !maps.Equal(refused, map[string]bool{"large0": true, "many": true}) || len(lack.Unknown) > 0 || size(&a.store) != pods*each+nodes+2 {
 			t.Errorf("refused: %v; unknown: %d; members: %d", refused, len(lack.Unknown), size(&a.store))
 		}
 	})

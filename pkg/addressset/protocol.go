@@ -100,11 +100,10 @@ func appendChange(text []byte, m member, removed bool) []byte {
 	if removed {
 		flags |= isRemoved
 	}
-	expanded := m.expand()
-	if expanded.Addr.Is6() {
+	if !netip.AddrFrom16([16]byte(m[:])).Is4In6() {
 		flags, first = flags|isIPv6, 0
 	}
-	if expanded.Port != 0 {
+	if m[16]|m[17] != 0 {
 		flags, end = flags|hasPort, 18
 	}
 	return append(append(text, flags), m[first:end]...)
