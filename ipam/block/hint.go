@@ -24,7 +24,7 @@ const (
 	guesses = 32
 	// maxFree is how many free blocks a survey has.
 	maxFree = 4096
-	// surveyTime is how long a survey is used, for each 1,000 blocks of its pool. To make it takes a tenth of that.
+	// surveyTime is how long a survey is used, for each 1,000 blocks of its pool. So a full pool is not walked for each question.
 	surveyTime = 3 * time.Millisecond
 	// maxSurveys is how many surveys an Index keeps of a pool. Nodes with the same ranges share one.
 	maxSurveys = 256
@@ -276,7 +276,7 @@ func (x *Index) Hint(now time.Time, node datastore.NodeID, p Pool, q Question) (
 	left := all.Size() - min(all.Size(), addresses(in.lengths, all)+addresses(in.promisedLengths, all))
 	if p.Quota > 0 {
 		quota := uint64(p.Quota) - min(uint64(p.Quota), addresses(in.lengths, nil))
-		if quota < size {
+		if quota < size && q.Spare == 0 {
 			return in.survey(now, p, set).shortage(now, node, q, true), nil
 		}
 		if quota -= min(quota, addresses(in.promisedLengths, nil)); quota < size {

@@ -434,6 +434,21 @@ func TestRouted(t *testing.T) {
 	s.askAgent(false, "of 160 usable, 5 are in blocks of this node, 5 are allocated", "f")
 }
 
+// TestLongerCooldown: a longer cooldown applies to addresses that were released before, so that they still come last.
+func TestLongerCooldown(t *testing.T) {
+	t.Parallel()
+	s := newCluster(t, "10.0.0.8/30")
+	s.want(s.add("ended"), "10.0.0.8")
+	s.del("ended")
+	s.c.add(s.p.Cooldown / 2)
+	s.p.Cooldown = 24 * time.Hour
+	s.pools(s.p)
+	s.c.add(time.Hour)
+	s.want(s.add("a")+" "+s.add("b")+" "+s.add("c"), "10.0.0.9 10.0.0.10 10.0.0.11")
+	s.del("c", rollback)
+	s.want(s.add("d")+" "+s.add("e"), "10.0.0.11 10.0.0.8")
+}
+
 // TestUsageKeepsTimes: the last use of a pool is known after its blocks are removed.
 func TestUsageKeepsTimes(t *testing.T) {
 	t.Parallel()

@@ -93,6 +93,11 @@ func (t *tx) setClusterPool(p ipam.Pool) error {
 	if known {
 		p.Tenant = old.Tenant // existing blocks and addresses are stored under this tenant
 	}
+	if known && p.Cooldown > old.Cooldown {
+		if err := t.extendCooldowns(p); err != nil {
+			return err
+		}
+	}
 	if uid := []byte(p.UID); !bytes.Equal(t.Bucket(bucketPoolName).Get([]byte(p.Name)), uid) {
 		if err := t.put(bucketPoolName, []byte(p.Name), uid); err != nil {
 			return err
@@ -205,4 +210,22 @@ func (t *tx) counts(p ipam.Pool, set ipam.RangeSet, taken map[netip.Addr]bool) (
 		}
 	}
 	return n, err
+}
+
+// extendCooldowns applies the longer cooldown of a pool to the addresses that are in cooldown already. An agent makes it longer
+// when it finds that no controller answers, which takes a while.
+func (t *tx) extendCooldowns(p ipam.Pool) error {
+	var running []ipam.AddressRecord
+	err := scanRecords(t, bucketAddress, join(p.Tenant), join(p.Tenant), func(r ipam.AddressRecord) (bool, error) {
+		if r.PoolUID == p.UID && r.State == ipam.Cooldown && !r.Expired(t.now) && !r.Until.IsZero() && r.Until.Before(r.Since.Add(p.Cooldown)) {
+			running = append(running, r)
+		}
+		return true, nil
+	})
+	for _, r := range running {
+		next := r
+		next.Until = r.Since.Add(p.Cooldown)
+		err = errors.Join(err, t.setAddress(r, next))
+	}
+	return err
 }
