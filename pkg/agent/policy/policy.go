@@ -20,7 +20,7 @@
 // # Address sets
 //
 // The compiler sees the pods of its own node. Of all others it knows only the address sets that its peers name: a [SetStore] has
-// each [Set], as a [Resolver] has computed it from all pods and namespaces. A set that is not known matches only local pods in a rule
+// each [Set], as a controller has computed it from all pods and namespaces. A set that is not known matches only local pods in a rule
 // that admits. In a Deny or Pass rule it also matches every remote address, which the rule then denies.
 //
 // Sets may have all pods of the cluster, so the compiler does not look at their members. The store gives each address a class, which

@@ -73,11 +73,7 @@ func (r *Resolver) Members(s *Set) (members []Member, known bool) {
 	}
 	for i := range r.selected(s) {
 		pod := &r.pods[i]
-		ports := []uint16{0}
-		if s.PortName != "" {
-			ports = portNumbers(pod, s.PortName, s.Protocol)
-		}
-		for _, port := range ports {
+		for _, port := range s.PortsOf(pod) {
 			members = appendMembers(members, pod.Addresses, port)
 			for _, network := range s.Networks {
 				members = appendMembers(members, pod.SecondaryAddresses[network], port)
@@ -98,25 +94,16 @@ func appendMembers(members []Member, addrs []netip.Addr, port uint16) []Member {
 func (r *Resolver) selected(s *Set) iter.Seq[int] {
 	return func(yield func(int) bool) {
 		for name, pods := range r.byNamespace {
-			if s.Pods != nil && !r.inNamespace(s, name) {
+			if !s.InNamespace(name, r.namespaces) {
 				continue
 			}
 			for _, i := range pods {
-				if (s.Pods == nil || s.Pods.Matches(labels.Set(r.pods[i].Labels))) && !yield(i) {
+				if s.Selects(&r.pods[i]) && !yield(i) {
 					return
 				}
 			}
 		}
 	}
-}
-
-// inNamespace reports whether a set can have pods of a namespace.
-func (r *Resolver) inNamespace(s *Set, name string) bool {
-	if s.Namespaces == nil {
-		return name == s.Namespace
-	}
-	of, known := r.namespaces[name]
-	return known && s.Namespaces.Matches(labels.Set(of))
 }
 
 // addresses returns those of all pods, on all networks.
