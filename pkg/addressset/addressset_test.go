@@ -475,7 +475,7 @@ func TestWaiting(t *testing.T) {
 	ctx, stop := context.WithCancel(t.Context())
 	conf := Config{Controller: streamtest.Connect(t, "n1", server), File: filepath.Join(t.TempDir(), "sets"), Changed: func() {},
 		Log: slog.New(slog.DiscardHandler)}
-	a := &agent{Subscription: Subscribe(ctx, conf)}
+	a := &agent{Subscription: NewSubscription(ctx, conf)}
 	if lack := a.want(known); !lack.Wait {
 		t.Errorf("with a controller, the tables do not wait: %+v", lack)
 	}
@@ -487,7 +487,7 @@ func TestWaiting(t *testing.T) {
 	server.Stop()
 	testutil.Eventually(t, "a stale set", func() bool { return len(a.want(known).Stale) == 1 && conf.Controller.Err() != nil })
 	stop()
-	for i, a := range []*agent{a, {Subscription: Subscribe(t.Context(), conf)}} {
+	for i, a := range []*agent{a, {Subscription: NewSubscription(t.Context(), conf)}} {
 		if lack := a.want(known, unknown); lack.Wait || !slices.Equal(lack.Unknown, []policy.Object{unknown.Object}) || size(&a.store) != 1 {
 			t.Errorf("without a controller, agent %d lacks %+v, and has %v", i, lack, membersIn(&a.store))
 		}

@@ -86,9 +86,9 @@ type Lack struct {
 	Unknown, Stale, Refused []policy.Object
 }
 
-// Subscribe returns a subscription with the sets of the last agent, which ends with ctx. It gets sets from the first call of Want
+// NewSubscription returns a subscription with the sets of the last agent, which ends with ctx. It gets sets from the first call of Want
 // that names a kind of network.
-func Subscribe(ctx context.Context, c Config) *Subscription {
+func NewSubscription(ctx context.Context, c Config) *Subscription {
 	s := &Subscription{Config: c, kindsChanged: make(chan struct{}, 1), unsaved: make(chan struct{}, 1),
 		sets: make(map[kubepolicy.SetID]*replica), late: make(map[kubepolicy.SetID]time.Time)}
 	if err := s.load(); err != nil && !errors.Is(err, fs.ErrNotExist) {

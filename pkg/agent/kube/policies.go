@@ -78,7 +78,7 @@ func (c *Client) WatchPolicies(ctx context.Context, changed func(), conf Policie
 	p := &Policies{client: c, invalid: make(chan *policy.PolicyError, maxInvalid), unused: make(chan unusedPolicy, maxInvalid)}
 	outdated := func() { p.summarized.Store(false); changed() }
 	p.all = kubepolicy.Watch(ctx, c.Dynamic, c.Metadata, func(string) { outdated() })
-	p.sets = addressset.Subscribe(ctx, addressset.Config{Controller: conf.Controller, File: conf.SetsFile, Changed: changed, Log: c.Log})
+	p.sets = addressset.NewSubscription(ctx, addressset.Config{Controller: conf.Controller, File: conf.SetsFile, Changed: changed, Log: c.Log})
 	informer.Follow(c.Definitions, func(_, _ *kubepolicy.Definition) { outdated() })
 	informer.Follow(c.Namespaces, func(_, _ *metav1.PartialObjectMetadata) { changed() })
 	informer.Follow(c.Pods, func(old, updated *localPod) {

@@ -4,7 +4,6 @@ import (
 	"errors"
 
 	networkingv1 "k8s.io/api/networking/v1"
-	"k8s.io/apimachinery/pkg/labels"
 	cnp "sigs.k8s.io/network-policy-api/apis/v1beta1"
 )
 
@@ -41,26 +40,4 @@ func ScopeOf(policy Object, networks []string) (scope Scope) {
 		}
 	}
 	return scope
-}
-
-// InNamespace reports whether a set of pods can have those of a namespace. namespaces are as in Input.
-func (s *Set) InNamespace(name string, namespaces map[string]map[string]string) bool {
-	if s.Namespaces == nil {
-		return s.Pods == nil || name == s.Namespace
-	}
-	of, known := namespaces[name]
-	return known && s.Namespaces.Matches(labels.Set(of))
-}
-
-// Selects reports whether the selector of a set selects a pod that is InNamespace.
-func (s *Set) Selects(pod *Pod) bool {
-	return !pod.HostNetwork && (s.Pods == nil || s.Pods.Matches(labels.Set(pod.Labels)))
-}
-
-// PortsOf returns each Member.Port with which the set has the addresses of a pod that it selects.
-func (s *Set) PortsOf(pod *Pod) []uint16 {
-	if s.PortName == "" {
-		return []uint16{0}
-	}
-	return portNumbers(pod, s.PortName, s.Protocol)
 }

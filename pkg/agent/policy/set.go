@@ -26,6 +26,28 @@ type Set struct {
 	Protocol uint8
 }
 
+// InNamespace reports whether a set of pods can have those of a namespace. namespaces are as in Input.
+func (s *Set) InNamespace(name string, namespaces map[string]map[string]string) bool {
+	if s.Namespaces == nil {
+		return s.Pods == nil || name == s.Namespace
+	}
+	of, known := namespaces[name]
+	return known && s.Namespaces.Matches(labels.Set(of))
+}
+
+// Selects reports whether the selector of a set selects a pod that is InNamespace.
+func (s *Set) Selects(pod *Pod) bool {
+	return !pod.HostNetwork && (s.Pods == nil || s.Pods.Matches(labels.Set(pod.Labels)))
+}
+
+// PortsOf returns each Member.Port with which the set has the addresses of a pod that it selects.
+func (s *Set) PortsOf(pod *Pod) []uint16 {
+	if s.PortName == "" {
+		return []uint16{0}
+	}
+	return portNumbers(pod, s.PortName, s.Protocol)
+}
+
 // Member is an address of a Set. If the set has a PortName, Port is a number of that port there.
 type Member struct {
 	Addr netip.Addr

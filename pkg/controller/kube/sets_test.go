@@ -111,7 +111,7 @@ func TestAddressSets(t *testing.T) {
 	for _, s := range p.Scope(nil, nil).Sets {
 		wants = append(wants, addressset.Want{Set: s, Store: store, Policy: p.Object})
 	}
-	agent := addressset.Subscribe(t.Context(), addressset.Config{Controller: connection, Changed: func() {}, Log: log,
+	agent := addressset.NewSubscription(t.Context(), addressset.Config{Controller: connection, Changed: func() {}, Log: log,
 		File: filepath.Join(t.TempDir(), "missing", "sets")}) // no write may follow the test
 	members := func(want int) {
 		t.Helper()
