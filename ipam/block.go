@@ -35,6 +35,8 @@ type BlockOnNode struct {
 	// address is in cooldown, used it last. MAC is set only while the address is in use.
 	Owner string
 	MAC   string
+	// Reservation for Owner.
+	Reservation Reservation
 }
 
 // Usage of a pool on this node.

@@ -14,6 +14,10 @@ const (
 	DefaultStickyFor  = 24 * time.Hour
 )
 
+// LongCooldown is the cooldown of an address whose container is likely to return for it: it has requested the address, or has
+// ended with the last boot.
+const LongCooldown = 24 * time.Hour
+
 // Config is the `ipam` object of a network configuration, checked.
 type Config struct {
 	// Pool is the local pool that the network configuration defines; zero if ClusterPool is set.
@@ -42,7 +46,7 @@ type configJSON struct {
 	Exclude           []string            `json:"exclude"`
 	Routes            []json.RawMessage   `json:"routes"`
 	ResolvConf        string              `json:"resolvConf"`
-	Sticky            string              `json:"sticky"`
+	Sticky            bool                `json:"sticky"`
 	StickyFor         string              `json:"stickyFor"`
 	Cooldown          string              `json:"cooldown"`
 	Quarantine        string              `json:"quarantine"`
@@ -114,7 +118,7 @@ func (c *Config) loadPool(j configJSON, network string, runtimeRanges [][]json.R
 		key   string
 		isSet bool
 	}{
-		{"cooldown", j.Cooldown != ""}, {"quarantine", j.Quarantine != ""}, {"sticky", j.Sticky != ""}, {"stickyFor", j.StickyFor != ""},
+		{"cooldown", j.Cooldown != ""}, {"quarantine", j.Quarantine != ""}, {"sticky", j.Sticky}, {"stickyFor", j.StickyFor != ""},
 	} {
 		if k.isSet {
 			return FieldErrorf("ipam."+k.key, "cannot be combined with ipam.pool: it is set in cluster pool %q; see: underlayctl describe ippool %[1]s", j.Pool)
@@ -125,22 +129,18 @@ func (c *Config) loadPool(j configJSON, network string, runtimeRanges [][]json.R
 
 // LoadReuse sets when released addresses are available to others, from the keys of a configuration; "" means the default. Errors are
 // *FieldError with a path that begins with prefix.
-func (p *Pool) LoadReuse(prefix, sticky, stickyFor, cooldown, quarantine string) (err error) {
+func (p *Pool) LoadReuse(prefix string, sticky bool, stickyFor, cooldown, quarantine string) (err error) {
 	if p.Cooldown, err = loadDuration(prefix+"cooldown", cooldown, DefaultCooldown); err != nil {
 		return err
 	}
 	if p.Quarantine, err = loadDuration(prefix+"quarantine", quarantine, DefaultQuarantine); err != nil {
 		return err
 	}
-	switch p.Sticky = Sticky(sticky); p.Sticky {
-	case StickyOff:
+	if p.Sticky = sticky; !sticky {
 		if stickyFor != "" {
 			return FieldErrorf(prefix+"stickyFor", `is only allowed with "sticky"`)
 		}
 		return nil
-	case StickyPreferred, StickyRequired:
-	default:
-		return FieldErrorf(prefix+"sticky", `%q is neither "preferred" nor "required"`, sticky)
 	}
 	p.StickyFor, err = loadDuration(prefix+"stickyFor", stickyFor, DefaultStickyFor)
 	return err

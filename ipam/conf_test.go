@@ -90,8 +90,7 @@ func TestLoadRefuses(t *testing.T) {
 		{"exclude nonsense", `{"subnet":"10.0.0.0/24","exclude":["10.0.0.1","x-y"]}`, `ipam.exclude[1]: "x-y" is not an address`, CodeInvalidConfig},
 		{"exclude backwards", `{"subnet":"10.0.0.0/24","exclude":["10.0.0.9-10.0.0.1"]}`, `ipam.exclude[0]: "10.0.0.9-10.0.0.1" ends before it begins`, CodeInvalidConfig},
 		{"duration", `{"subnet":"10.0.0.0/24","cooldown":"30"}`, `ipam.cooldown: "30" is not a duration`, CodeInvalidConfig},
-		{"sticky", `{"subnet":"10.0.0.0/24","sticky":"yes"}`, `ipam.sticky: "yes" is neither "preferred" nor "required"`, CodeInvalidConfig},
-		{"sticky as a boolean", `{"subnet":"10.0.0.0/24","sticky":true}`, `ipam.sticky: has true or false where a string is needed`, CodeDecode},
+		{"sticky", `{"subnet":"10.0.0.0/24","sticky":"yes"}`, `ipam.sticky: has a string where true or false is needed`, CodeDecode},
 		{"stickyFor alone", `{"subnet":"10.0.0.0/24","stickyFor":"1h"}`, `ipam.stickyFor: is only allowed with "sticky"`, CodeInvalidConfig},
 		{"route", `{"subnet":"10.0.0.0/24","routes":[{"dst":"0.0.0.0/0"},{"dst":"10/8"}]}`, `ipam.routes[1].dst: "10/8" is not a prefix`, CodeInvalidConfig},
 		{"route family", `{"subnet":"10.0.0.0/24","routes":[{"dst":"::/0","gw":"10.0.0.1"}]}`, `ipam.routes[0].gw: 10.0.0.1 is of another address family`, CodeInvalidConfig},
@@ -103,7 +102,7 @@ func TestLoadRefuses(t *testing.T) {
 		{"cluster pool and exclude", `{"pool":"a","exclude":["10.0.0.1"]}`, `ipam.exclude: cannot be combined with ipam.pool`, CodeInvalidConfig},
 		{"cluster pool and cooldown", `{"pool":"a","cooldown":"5s"}`, `ipam.cooldown: cannot be combined with ipam.pool: it is set in cluster pool "a"; see: underlayctl describe ippool a`, CodeInvalidConfig},
 		{"cluster pool and quarantine", `{"pool":"a","quarantine":"5s"}`, `ipam.quarantine: cannot be combined with ipam.pool`, CodeInvalidConfig},
-		{"cluster pool and sticky", `{"pool":"a","sticky":"required"}`, `ipam.sticky: cannot be combined with ipam.pool`, CodeInvalidConfig},
+		{"cluster pool and sticky", `{"pool":"a","sticky":true}`, `ipam.sticky: cannot be combined with ipam.pool`, CodeInvalidConfig},
 		{"cluster pool and stickyFor", `{"pool":"a","stickyFor":"5s"}`, `ipam.stickyFor: cannot be combined with ipam.pool`, CodeInvalidConfig},
 		{"cluster pool of no name", `{"pool":"a/b"}`, `ipam.pool: "a/b" must consist of letters, digits`, CodeInvalidConfig},
 		{"cluster pool and a route", `{"pool":"a","routes":[{"dst":"10/8"}]}`, `ipam.routes[0].dst: "10/8" is not a prefix`, CodeInvalidConfig},
@@ -145,13 +144,11 @@ func TestLoadTimes(t *testing.T) {
 	tests := []struct {
 		name, more string
 		want       Pool
-		cooldown   time.Duration // after a release by an owner
 	}{
-		{"defaults", ``, Pool{Cooldown: DefaultCooldown, Quarantine: DefaultQuarantine}, DefaultCooldown},
-		{"none", `,"cooldown":"0s","quarantine":"1m"`, Pool{Quarantine: time.Minute}, 0},
-		{"preferred", `,"sticky":"preferred"`, Pool{Cooldown: DefaultCooldown, Quarantine: DefaultQuarantine, Sticky: StickyPreferred, StickyFor: DefaultStickyFor}, DefaultStickyFor},
-		{"required", `,"sticky":"required","stickyFor":"1h"`, Pool{Cooldown: DefaultCooldown, Quarantine: DefaultQuarantine, Sticky: StickyRequired, StickyFor: time.Hour}, time.Hour},
-		{"shorter than the cooldown", `,"sticky":"required","stickyFor":"1s"`, Pool{Cooldown: DefaultCooldown, Quarantine: DefaultQuarantine, Sticky: StickyRequired, StickyFor: time.Second}, DefaultCooldown},
+		{"defaults", ``, Pool{Cooldown: DefaultCooldown, Quarantine: DefaultQuarantine}},
+		{"none", `,"cooldown":"0s","quarantine":"1m"`, Pool{Quarantine: time.Minute}},
+		{"sticky", `,"sticky":true`, Pool{Cooldown: DefaultCooldown, Quarantine: DefaultQuarantine, Sticky: true, StickyFor: DefaultStickyFor}},
+		{"stickyFor", `,"sticky":true,"stickyFor":"1h"`, Pool{Cooldown: DefaultCooldown, Quarantine: DefaultQuarantine, Sticky: true, StickyFor: time.Hour}},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
@@ -161,12 +158,6 @@ func TestLoadTimes(t *testing.T) {
 				t.Fatal(err)
 			}
 			got := c.Pool
-			if d := got.CooldownFor("ns/pod"); d != tt.cooldown {
-				t.Errorf("an owner's address is kept for %s, want %s", d, tt.cooldown)
-			}
-			if d := got.CooldownFor(""); d != tt.want.Cooldown {
-				t.Errorf("an address without an owner is kept for %s, want %s", d, tt.want.Cooldown)
-			}
 			got.Name, got.RangeSets = "", nil
 			if diff := cmp.Diff(tt.want, got); diff != "" {
 				t.Errorf("(-want +got):\n%s", diff)
@@ -223,7 +214,7 @@ func TestRoutesOf(t *testing.T) {
 }
 
 func FuzzLoad(f *testing.F) {
-	f.Add([]byte(`{"ranges":[[{"subnet":"192.0.2.0/24","rangeStart":"192.0.2.100","gateway":"192.0.2.1","exclude":["192.0.2.150","192.0.2.7-192.0.2.200"]}]],"routes":[{"dst":"0.0.0.0/0"}],"sticky":"required"}`))
+	f.Add([]byte(`{"ranges":[[{"subnet":"192.0.2.0/24","rangeStart":"192.0.2.100","gateway":"192.0.2.1","exclude":["192.0.2.150","192.0.2.7-192.0.2.200"]}]],"routes":[{"dst":"0.0.0.0/0"}],"sticky":true}`))
 	f.Add([]byte(`{"subnet":"fd00::/64","cooldown":"1m"}`))
 	f.Add([]byte(`{"pool":"tenant-a","routes":[{"dst":"0.0.0.0/0"}]}`))
 	f.Fuzz(func(t *testing.T, data []byte) {

@@ -117,8 +117,6 @@ type OwnerAddressError struct {
 	Owner string
 	// Attachment that has the address.
 	Attachment AttachmentID
-	// Fallback: another address may be used.
-	Fallback bool
 }
 
 func (e *OwnerAddressError) Error() string {
@@ -136,9 +134,11 @@ type AskAgentError struct {
 	Err  error
 	// ExcludedInPool is the ID of the pool if the node has free addresses, but the request excludes them; else "".
 	ExcludedInPool string
-	// Fallback: the node has an address, but the cluster may have a better one: reserved for the owner, or not in cooldown. The address
+	// Fallback: the node has an address, but the cluster may have a better one, which is not in cooldown. The address
 	// of the node is used if the agent finds none, or does not answer soon.
 	Fallback bool
+	// Reserve: the pool is sticky, and the ledger lacks an address that is reserved for this interface of the owner.
+	Reserve bool
 }
 
 func (e *AskAgentError) Error() string { return e.Err.Error() }

@@ -57,17 +57,18 @@ type AddressRecord struct {
 	State   State      `json:"state,omitempty"`
 	// Attachment that uses the address, or used it last.
 	Attachment AttachmentID `json:"attachment,omitzero"`
-	// Owner is the pod ("namespace/name"). If the runtime names none, it is the container ID in a cluster pool, and "" in a
-	// local one.
+	// Owner is the pod ("namespace/name"). If the runtime names none, it is the name of the container in a sticky pool;
+	// else the container ID in a cluster pool, and "" in a local one.
 	Owner string `json:"owner,omitempty"`
 	// MAC of the interface; "" if the ledger does not know it.
 	MAC string `json:"mac,omitempty"`
 	// Since is when State began.
 	Since time.Time `json:"since,omitzero"`
-	// Until is when Cooldown or Quarantined ends; zero in state Allocated.
+	// Until is when Cooldown or Quarantined ends. It is zero in state Allocated, and for a reservation of a cluster pool, which
+	// the controller ends.
 	Until time.Time `json:"until,omitzero"`
-	// Reserved: before Until, only the owner may get the address. Only in state Cooldown.
-	Reserved bool `json:"reserved,omitempty"`
+	// Reservation for Owner. In state Cooldown, no other interface gets the address before Until.
+	Reservation Reservation `json:"reservation,omitzero"`
 	// Reason why the address is quarantined.
 	Reason string `json:"reason,omitempty"`
 	// Requested: the attachment requested this very address.
@@ -78,7 +79,7 @@ type AddressRecord struct {
 // clock was set back by more than its duration, because a wrong clock must not block an address for
 // longer.
 func (r AddressRecord) Expired(now time.Time) bool {
-	if r.State != Cooldown && r.State != Quarantined {
+	if r.State != Cooldown && r.State != Quarantined || r.Until.IsZero() {
 		return false
 	}
 	return !now.Before(r.Until) || r.Since.Sub(now) > r.Until.Sub(r.Since)
@@ -93,7 +94,7 @@ func (r AddressRecord) Description() string {
 		return "allocated to " + r.Attachment.String()
 	case r.Reason != "":
 		return string(r.State) + ": " + r.Reason
-	case r.Reserved:
+	case !r.Reservation.IsZero():
 		return "reserved for " + r.Owner
 	}
 	return string(r.State)

@@ -42,7 +42,7 @@ func DeriveMAC(prefix, network, seed string, addr netip.Addr) (string, error) {
 // that differ between hosts would make MACs collide too often.
 func (r AllocateRequest) macSeed() string {
 	threeOctets := strings.Count(r.MACPrefix, ":") == 2
-	if r.Pool.UID != "" && (r.Pool.Sticky != StickyOff || r.Shared.Segment.VNI != 0 || threeOctets) {
+	if r.Pool.UID != "" && (r.Pool.Sticky || r.Shared.Segment.VNI != 0 || threeOctets) {
 		return r.Pool.UID
 	}
 	return r.MACSeed

@@ -42,9 +42,9 @@ type Pool struct {
 	Cooldown time.Duration `json:"cooldown"`
 	// Quarantine is how long an address is out of use after a conflict.
 	Quarantine time.Duration `json:"quarantine"`
-	// Sticky says whether a released address is reserved for its owner for StickyFor.
-	Sticky Sticky `json:"sticky,omitempty"`
-	// StickyFor does not apply to containers whose owner is not known.
+	// Sticky: the address of a container whose name returns is reserved for it; see Reservation.
+	Sticky bool `json:"sticky,omitempty"`
+	// StickyFor is how long a reservation of the kind OwnerName outlasts its container.
 	StickyFor time.Duration `json:"stickyFor,omitempty"`
 	// Routed: each node holds whole blocks, and the other nodes have routes to them. Otherwise any address
 	// may be on any node (flat pool).
@@ -63,18 +63,6 @@ func (p Pool) BlockOf(a netip.Addr) netip.Prefix {
 	}
 	return netip.PrefixFrom(a, cmp.Or(size, a.BitLen())).Masked()
 }
-
-// Sticky says whether an owner gets its last address back.
-type Sticky string
-
-const (
-	// StickyOff: the owner gets its address back only during the cooldown.
-	StickyOff Sticky = ""
-	// StickyPreferred: until StickyFor is over, others get the address only if the pool has no other.
-	StickyPreferred Sticky = "preferred"
-	// StickyRequired: others do not get the address before StickyFor is over.
-	StickyRequired Sticky = "required"
-)
 
 // ID returns a key that is unique on the node.
 func (p Pool) ID() string { return poolID(p.Name, p.UID) }
@@ -169,31 +157,6 @@ func (p Pool) UnusableReason(a netip.Addr) string {
 	return fmt.Sprintf("in no subnet of pool %q", p.Name)
 }
 
-// IsSticky reports whether a released address is kept for its owner. It is only for pods, since a container ID never returns on another
-// node, and each "ctr run --rm" has another one.
-func (p Pool) IsSticky(owner string) bool {
-	return p.Sticky != StickyOff && IsPod(owner)
-}
-
-// IsPod reports whether an owner is a pod, "namespace/name", rather than the ID of a container.
-func IsPod(owner string) bool { return strings.Contains(owner, "/") }
-
-// NamespaceOf returns the namespace of an owner that is a pod; else "".
-func NamespaceOf(owner string) string {
-	if namespace, _, isPod := strings.Cut(owner, "/"); isPod {
-		return namespace
-	}
-	return ""
-}
-
-// CooldownFor returns how long an address stays in cooldown after its owner has released it.
-func (p Pool) CooldownFor(owner string) time.Duration {
-	if p.IsSticky(owner) {
-		return max(p.StickyFor, p.Cooldown)
-	}
-	return p.Cooldown
-}
-
 // Interval contains all addresses from First to Last. Unlike those of netipx.IPRange, its fields are
 // exported, so that the ledger and encoding/json can encode them.
 type Interval struct {
@@ -242,6 +205,8 @@ type Range struct {
 	// BlockSize is the prefix length of the blocks of a routed pool, see RangeSet.WithBlocks; 0 in other
 	// pools.
 	BlockSize int `json:"blockSize,omitempty"`
+	// Nodes is the nodeSelector as text, such as "rack=a"; only in Pool.OtherRanges.
+	Nodes string `json:"nodes,omitempty"`
 }
 
 // excluded returns the exclusion that contains a.

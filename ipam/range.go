@@ -216,7 +216,7 @@ func exclusions(list []string, path string, r Range) ([]Interval, error) {
 		}
 	}
 	for i, s := range list {
-		x, err := loadInterval(fmt.Sprintf("%s[%d]", path, i), s)
+		x, err := LoadInterval(fmt.Sprintf("%s[%d]", path, i), s)
 		if err != nil {
 			return nil, err
 		}
@@ -261,7 +261,8 @@ func (i Interval) clip(o Interval) Interval {
 	return i
 }
 
-func loadInterval(path, s string) (Interval, error) {
+// LoadInterval parses an address, a prefix, or first-last. Errors are *FieldError with this path.
+func LoadInterval(path, s string) (Interval, error) {
 	if p, err := netip.ParsePrefix(s); err == nil {
 		return IntervalOf(p.Masked()), nil
 	}

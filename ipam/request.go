@@ -26,10 +26,12 @@ type AllocateRequest struct {
 	MACPrefix string
 	MACSeed   string
 	Owner     string
-	PodUID    string
-	Runtime   string
-	Netns     Netns
-	Shared    SharedResources
+	// Name under which the container returns; "" if it does not. A sticky pool reserves the addresses for it, as their Owner.
+	Name    string
+	PodUID  string
+	Runtime string
+	Netns   Netns
+	Shared  SharedResources
 	// ConflictDetectionOff is recorded; see AttachmentRecord.
 	ConflictDetectionOff bool
 	// Derived is recorded. With PoolRoutes, the ledger sets its Routes.
@@ -43,8 +45,6 @@ type AllocateRequest struct {
 	UsedElsewhere *int
 	// AgentAsked: the client has already asked the agent for this request, whether or not the agent answered.
 	AgentAsked bool
-	// NewAddress: if an earlier container of Owner still has the owner's address, allocate another one.
-	NewAddress bool
 }
 
 // SetPool sets the pool and the routes of a configuration.
@@ -63,6 +63,8 @@ type Allocation struct {
 	Addresses []Address
 	// Routes of a cluster pool.
 	Routes []Route
+	// Returned: an address was reserved for the owner, which has used it before. Another ADD gets the same one.
+	Returned bool
 	// Existing: the attachment already had these addresses, and Previous is zero. The rest of its record may have
 	// changed. A failed ADD must keep the addresses.
 	Existing bool

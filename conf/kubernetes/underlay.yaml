@@ -134,6 +134,10 @@ rules:
     resources: [customresourcedefinitions]
     resourceNames: [clusternetworkpolicies.policy.networking.k8s.io]
     verbs: [list, watch]
+  # It frees the addresses that are reserved for ordinals which no longer exist.
+  - apiGroups: [apps]
+    resources: [statefulsets]
+    verbs: [get, list, watch]
   # It publishes the addresses of all Services for the agents, and its own.
   - apiGroups: [""]
     resources: [services]
@@ -447,7 +451,7 @@ spec:
     - name: sameMetadata
       expression: object != null && oldObject != null && ['labels', 'finalizers', 'ownerReferences'].all(k, object.metadata[?k] == oldObject.metadata[?k])
   validations:
-    - expression: "variables.node != '' && ((oldObject == null || oldObject.spec.?node.orValue('') in ['', variables.node]) && (object == null || object.spec.?node.orValue('') in ['', variables.node]) || variables.sameMetadata && ['pool', 'poolUID', 'cidr', 'node', 'ledger', 'owner', 'namespace', 'inUse', 'mac', 'reservedAt'].all(k, object.spec[?k] == oldObject.spec[?k]))"
+    - expression: "variables.node != '' && ((oldObject == null || oldObject.spec.?node.orValue('') in ['', variables.node]) && (object == null || object.spec.?node.orValue('') in ['', variables.node]) || variables.sameMetadata && ['pool', 'poolUID', 'cidr', 'node', 'ledger', 'owner', 'namespace', 'inUse', 'mac', 'reservation', 'reservedAt'].all(k, object.spec[?k] == oldObject.spec[?k]))"
       reason: Forbidden
       message: an agent may change only the blocks of its own node
 ---

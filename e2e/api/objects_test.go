@@ -95,7 +95,7 @@ var existing = []object{
 
 // valid are the controls: each is close to rows of invalid. Two are not ready, because the host of the test lacks their parents.
 var valid = numbered(1, []object{
-	pool(v4+v6+"sticky: Preferred, stickyFor: 1h30m, cooldown: 0s, quarantine: 1m, namespaceSelector: {matchLabels: {team: shop}}", ""),
+	pool(v4+v6+"sticky: true, stickyFor: 1h30m, cooldown: 0s, quarantine: 1m, namespaceSelector: {matchLabels: {team: shop}}", ""),
 	pool("quota: {perNamespace: 1}, ipv4: {ranges: [{subnet: 10.#.0.0/24, vlan: 7, nodeSelector: {matchLabels: {rack: a}}}]}", ""),
 	pool(v4+v6+"mode: Routed, blockSize: {ipv4: 30, ipv6: 126}, quota: {total: 8}", ""),
 	pool(v6+`routes: [{dst: "::/0", gw: "fe80::1", mtu: 1280, advmss: 1220, priority: 10, table: 100, scope: 0}]`, ""),
@@ -161,9 +161,12 @@ var invalid = numbered(1+len(valid), []object{
 	pool(v4+"mode: Routed, blockSize: {ipv4: 31}", "spec.blockSize:"),
 	pool(v6+"mode: Routed, blockSize: {ipv6: 127}", "spec.blockSize:"),
 	pool(v4+"sticky: Always", "spec.sticky:"),
-	pool(v4+"mode: Routed, sticky: Preferred", "spec.sticky:"),
-	pool(v4+"sticky: Required, blockSize: {ipv4: 28}", "spec.sticky:"),
+	pool(v4+"mode: Routed, sticky: true", "spec.sticky:"),
+	pool(v4+"sticky: true, blockSize: {ipv4: 28}", "spec.sticky:"),
 	pool(v4+"stickyFor: 1h", "spec.stickyFor:"),
+	pool(v4+"sticky: false, stickyFor: 1h", "spec.stickyFor:"),
+	pool(v4+"requestable: [{addresses: [192.0.2.50-192.0.2.59], namespaceSelector: {}}]", ""),
+	pool(v4+"requestable: [{addresses: [all], namespaceSelector: {}}]", "spec.requestable[0].addresses[0]:"),
 	pool(v4+"cooldown: 1 day", "spec.cooldown:"),
 	pool(v4+"quarantine: 5", "spec.quarantine:"),
 	pool(v4+"quota: {total: -1}", "spec.quota.total:"),

@@ -83,7 +83,7 @@ func TestClusterHosts(t *testing.T) {
 func TestClusterPartition(t *testing.T) {
 	t.Parallel()
 	c := e2etest.NewCluster(t, 3)
-	c.Apply(strings.Replace(e2etest.ClusterPool, "Preferred", "Required", 1))
+	c.Apply(e2etest.StickyPool)
 	h2, h3 := c.Nodes[1], c.Nodes[2]
 	pod := [][2]string{{"K8S_POD_NAMESPACE", "db"}, {"K8S_POD_NAME", "web-0"}}
 	was := e2etest.Attach(t, h2.Host, "a", h2.FromPool("tenants", nil), pod...)
@@ -95,7 +95,7 @@ func TestClusterPartition(t *testing.T) {
 	_, err := h3.CNI(e2etest.Ours).Add(t.Context(), conf, rt)
 	e2etest.WantError(t, err, 11, "db/web-0", was.Addrs[0].String(), "assigned to node h2")
 	// The disconnected host still allocates.
-	e2etest.Attach(t, h2.Host, "b", h2.FromPool("tenants", nil))
+	e2etest.Attach(t, h2.Host, "b", h2.FromPool("tenants", nil), podArgs("db", "job-x2kqz")...)
 	e2etest.WantOK(t, "DEL while cut off", was.CNI.Del(t.Context(), was.Conf, was.Runtime))
 	h2.Cut(false)
 	var moved []netip.Addr

@@ -96,13 +96,18 @@ func TestRacks(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			c, h1, h2 := newRacks(t)
-			c.Apply(racksPool(selectors[0], selectors[1], "sticky: Required"), lanNetwork(""))
+			c.Apply(racksPool(selectors[0], selectors[1], "sticky: true"), lanNetwork(""))
 			conf, db := h1.FromPool("racks", nil), podArgs("default", "db-0")
 
-			// A sticky owner gets an address that works in its new rack, and its first one when it returns.
+			// An owner is refused in another rack, and has its address when it returns.
 			first := wantIn(e2etest.Attach(t, h1.Host, "db1", conf, db...), lab.Near)
 			first.Del()
-			far := wantIn(e2etest.Attach(t, h2.Host, "db2", conf, db...), lab.Far)
+			_, moved := e2etest.NewContainer(t, h2.Host, "db2")
+			moved.Args = db
+			_, err := h2.CNI(e2etest.Ours).Add(t.Context(), conf, moved)
+			rack := map[string]string{"selectors": "the nodes with rack=a", "addresses": "the nodes on 192.0.2.0/24"}[name]
+			e2etest.WantError(t, err, 11, "reserved for default/db-0", first.Addrs[0].String(), rack)
+			far := wantIn(e2etest.Attach(t, h2.Host, "far", conf), lab.Far)
 			near := e2etest.Attach(t, h1.Host, "db3", conf, db...)
 			if !slices.Equal(near.Addrs, first.Addrs) {
 				t.Errorf("the owner has %v in its first rack, and had %v", near.Addrs, first.Addrs)
@@ -122,7 +127,7 @@ func TestRacks(t *testing.T) {
 			e2etest.WantOK(t, "ip", h2.Lab.Switch.IP(t.Context(), "route add 198.18.0.2 dev br1"))
 			c.StartAgents()
 			e2etest.WantDenied(t, h2.Host, "full", conf, 11, "no free address in 198.51.100.100-198.51.100.103", "for other nodes")
-			wantIn(e2etest.Attach(t, h1.Host, "c", conf), lab.Near)
+			wantIn(e2etest.Attach(t, h1.Host, "near", conf), lab.Near)
 		})
 	}
 }

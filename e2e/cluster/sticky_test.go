@@ -9,6 +9,7 @@ import (
 
 	"github.com/underlay-cni/underlay/e2e/e2etest"
 	"github.com/underlay-cni/underlay/e2e/lab"
+	"github.com/underlay-cni/underlay/ipam/datastore"
 )
 
 // TestStickyQuota: sticky owners get their addresses on another host even if these use up
@@ -18,7 +19,7 @@ func TestStickyQuota(t *testing.T) {
 	const pods = 4
 	c := e2etest.NewCluster(t, 2)
 	h1, h2 := c.Nodes[0], c.Nodes[1]
-	c.Apply(lab.Pool("red", `tenant: red, sticky: Required, quota: {total: 4},
+	c.Apply(lab.Pool("red", `tenant: red, sticky: true, quota: {total: 4},
 		ipv4: {ranges: [{subnet: 198.51.100.0/28, gateway: 198.51.100.1}]}`))
 	start := func(m *e2etest.Node, pod int) *e2etest.Attachment {
 		t.Helper()
@@ -47,7 +48,7 @@ func TestStickyQuota(t *testing.T) {
 func TestClusterSticky(t *testing.T) {
 	t.Parallel()
 	c := e2etest.NewCluster(t, 2)
-	c.Apply(e2etest.ClusterPool)
+	c.Apply(e2etest.StickyPool)
 	h := c.Nodes[1]
 	start := func(container, pod string) *e2etest.Attachment {
 		t.Helper()
@@ -71,7 +72,13 @@ func TestClusterSticky(t *testing.T) {
 	}
 	same("after other pods", start("web2", "web"))
 
+	// A reservation that is released stays released, also if the agent has no time to write that.
+	gone := start("gone1", "gone")
 	h.StopAgent(syscall.SIGKILL)
+	gone.Del()
+	for _, a := range gone.Addrs {
+		h.Ctl("address", "release", a.String())
+	}
 	if err := h.Reboot(t.Context()); err != nil {
 		t.Fatal(err)
 	}
@@ -91,4 +98,8 @@ func TestClusterSticky(t *testing.T) {
 		}
 	}
 	same("after a reboot", start("web3", "web"))
+	blocks, err := h.Blocks()
+	if err != nil || slices.ContainsFunc(blocks, func(b datastore.BlockSpec) bool { return b.Owner == "shop/gone" && !b.Reservation.IsZero() }) {
+		t.Errorf("after a reboot, the released addresses are reserved: %+v, %v", blocks, err)
+	}
 }

@@ -89,7 +89,7 @@ var inputs = []input{
 	{name: "cluster pool and a subnet", conf: e2etest.SubnetKeys(`"pool": "red"`), code: e2etest.CodeConfig, at: "ipam.subnet", texts: []string{`"red"`, "ipam.pool"}},
 	{name: "cluster pool and a range of the runtime", conf: e2etest.Keys{"ipam": e2etest.Keys{"type": "underlay", "pool": "red"},
 		"runtimeConfig": json.RawMessage(`{"ipRanges": [[{"subnet": "198.51.100.0/24"}]]}`)}, code: e2etest.CodeConfig, at: "runtimeConfig.ipRanges", texts: []string{`"red"`, "ipam.pool"}},
-	{name: "cluster pool and sticky", conf: e2etest.IPAMKeys(`"pool": "red", "sticky": "required"`), code: e2etest.CodeConfig, at: "ipam.sticky", texts: []string{`"red"`, "underlayctl describe ippool red"}},
+	{name: "cluster pool and sticky", conf: e2etest.IPAMKeys(`"pool": "red", "sticky": true`), code: e2etest.CodeConfig, at: "ipam.sticky", texts: []string{`"red"`, "underlayctl describe ippool red"}},
 
 	{name: "published port", conf: e2etest.Keys{"runtimeConfig": json.RawMessage(`{"portMappings": [{"hostPort": 8080, "containerPort": 80, "protocol": "tcp"}]}`)},
 		code: e2etest.CodeConfig, at: "runtimeConfig.portMappings", texts: []string{"8080", "port 80"}},
@@ -117,7 +117,7 @@ var inputs = []input{
 
 	// The rest of ipam.
 	{name: "cooldown", conf: e2etest.SubnetKeys(`"cooldown": "5 minutes"`), code: e2etest.CodeConfig, at: "ipam.cooldown", texts: []string{`"5 minutes"`}},
-	{name: "sticky", conf: e2etest.SubnetKeys(`"sticky": "yes"`), code: e2etest.CodeConfig, at: "ipam.sticky", texts: []string{`"yes"`}},
+	{name: "sticky", conf: e2etest.SubnetKeys(`"sticky": "yes"`), code: e2etest.CodeDecode, at: "ipam.sticky", texts: []string{"true or false"}},
 	{name: "stickyFor alone", conf: e2etest.SubnetKeys(`"stickyFor": "1h"`), code: e2etest.CodeConfig, at: "ipam.stickyFor"},
 	{name: "resolvConf missing", conf: e2etest.SubnetKeys(`"resolvConf": "/nosuch/resolv.conf"`), code: e2etest.CodeConfig, at: "ipam.resolvConf", texts: []string{"/nosuch/resolv.conf"}},
 	{name: "route without dst", conf: e2etest.SubnetKeys(`"routes": [{"gw": "192.0.2.1"}]`), code: e2etest.CodeConfig, at: "ipam.routes[0].dst"},

@@ -83,7 +83,9 @@ func (c *Cluster) Apply(manifests ...string) {
 	}
 }
 
-// ClusterPool is the flat pool "tenants" in the subnets of the hosts.
-var ClusterPool = lab.Pool("tenants", `sticky: Preferred,
+// ClusterPool is the flat pool "tenants" in the subnets of the hosts, and StickyPool the same with reservations.
+var ClusterPool, StickyPool = lab.Pool("tenants", tenantRanges), lab.Pool("tenants", "sticky: true,"+tenantRanges)
+
+const tenantRanges = `
 	ipv4: {ranges: [{subnet: 192.0.2.0/24, start: 192.0.2.100, end: 192.0.2.199, gateway: 192.0.2.1}]},
-	ipv6: {ranges: [{subnet: "2001:db8::/64", start: "2001:db8::100", end: "2001:db8::1ff", gateway: "2001:db8::1"}]}`)
+	ipv6: {ranges: [{subnet: "2001:db8::/64", start: "2001:db8::100", end: "2001:db8::1ff", gateway: "2001:db8::1"}]}`

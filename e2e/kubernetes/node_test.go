@@ -86,7 +86,7 @@ func TestRights(t *testing.T) {
 		{patch("node/n1", `{"spec": {"unschedulable": true}}`), "may change only the status of its own Node"},
 		{patch("node/n1", `{"spec": {"taints": [{"key": "x", "effect": "NoSchedule"}]}}`), "may change only the status of its own Node"},
 		{patch("node/n1", missing), "may change only the status of its own Node"},
-		{patch("ippool/lan", `{"spec": {"sticky": "Required"}}`), "cannot patch resource"},
+		{patch("ippool/lan", `{"spec": {"sticky": true}}`), "cannot patch resource"},
 		{[]string{"delete", "network", "lan"}, "cannot delete resource"},
 		{[]string{"get", "secrets", "-A"}, "cannot list resource"},
 	} {
@@ -167,7 +167,7 @@ func TestForceDelete(t *testing.T) {
 	c := newCluster(t)
 	c.install()
 	c.createNetwork()
-	c.kubectl("patch", "ippool", "lan", "--type=merge", `--patch={"spec": {"sticky": "Preferred"}}`)
+	c.kubectl("patch", "ippool", "lan", "--type=merge", `--patch={"spec": {"sticky": true}}`)
 	set := strings.Replace(statefulSet, "terminationGracePeriodSeconds: 0", "terminationGracePeriodSeconds: 5\n      nodeSelector: {kubernetes.io/hostname: n1}", 1)
 	c.apply(set)
 	uid := func() string { return c.kubectl("get", "pod", "db-0", "-o", "jsonpath={.metadata.uid}") }
@@ -189,7 +189,7 @@ func TestNodeOff(t *testing.T) {
 	c := newCluster(t)
 	c.install()
 	c.createNetwork()
-	c.kubectl("patch", "ippool", "lan", "--type=merge", `--patch={"spec": {"sticky": "Required"}}`)
+	c.kubectl("patch", "ippool", "lan", "--type=merge", `--patch={"spec": {"sticky": true}}`)
 	c.apply(statefulSet)
 	before := make(map[string]pod)
 	for _, p := range c.running("app=db", 2) {

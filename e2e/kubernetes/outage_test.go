@@ -2,10 +2,12 @@ package kubernetes_test
 
 import (
 	"errors"
+	"flag"
 	"fmt"
 	"slices"
 	"strings"
 	"testing"
+	"time"
 )
 
 // sandbox returns the process of a pod's sandbox, as the container runtime of its node has it; "" while there is none.
@@ -75,6 +77,65 @@ func TestAPIAway(t *testing.T) {
 	c.reach(all)
 	c.inUse(all)
 }
+
+// TestPowerCut: with a grace period of 0 and the taint right after a power cut, the pods of a StatefulSet run on another node with
+// their addresses and MAC addresses. These are reserved until the StatefulSet no longer has the ordinal.
+func TestPowerCut(t *testing.T) {
+	c := newCluster(t)
+	c.install()
+	c.createNetwork()
+	c.kubectl("patch", "ippool", "lan", "--type=merge", `--patch={"spec": {"sticky": true}}`)
+	// TestNodeOff cuts the power of the node whose controller leads.
+	stays, off := c.nodes[0], c.nodes[1]
+	if strings.HasPrefix(c.kubectl("get", "lease", "leader", "--namespace=underlay", "-o", "jsonpath={.spec.holderIdentity}"), off.name+",") {
+		stays, off = off, stays
+	}
+	c.apply(deployment("web", 2))
+	c.running("app=web", 2)
+	c.kubectl("cordon", stays.name)
+	c.apply(strings.Replace(statefulSet, "replicas: 2", "replicas: 3\n  podManagementPolicy: Parallel", 1))
+	c.running("app=db", 3)
+	identities := func(n *node) (all string) {
+		for i := range 3 {
+			all += c.shell(n, "nsenter --net --target "+c.sandbox(n, fmt.Sprint("db-", i))+` ip address show dev net1 | awk '$1 == "link/ether" || $1 == "inet" {print $2}'`)
+		}
+		return all
+	}
+	before := identities(off)
+	c.kubectl("uncordon", stays.name)
+
+	c.cutPower(off)
+	c.kubectl("taint", "node", off.name, "node.kubernetes.io/out-of-service=nodeshutdown:NoExecute")
+	began := time.Now()
+	c.says(strings.Repeat(stays.name+"=Running,", 3), "get", "pods", "-l", "app=db", "-o", "jsonpath={range .items[*]}{.spec.nodeName}={.status.phase},{end}")
+	took := time.Since(began).Round(time.Second)
+	t.Logf("3 pods run elsewhere %v after the taint", took)
+	if took > *failover {
+		t.Errorf("that is more than %v", *failover)
+	}
+	if after := identities(stays); after != before || len(strings.Fields(after)) != 6 {
+		t.Errorf("the pods have\n%s\nbefore:\n%s", after, before)
+	}
+
+	reserved := func(want ...string) {
+		t.Helper()
+		c.eventually(fmt.Sprint("the reservations are ", want), func() error {
+			out, err := c.try("get", "ipblocks", "-o", "jsonpath={.items[?(@.spec.reservation)].spec.owner}")
+			if have := slices.Compact(slices.Sorted(strings.FieldsSeq(out))); err == nil && !slices.Equal(have, want) {
+				err = errors.New(out)
+			}
+			return err
+		})
+	}
+	reserved("default/db-0", "default/db-1", "default/db-2")
+	c.kubectl("scale", "statefulset", "db", "--replicas=1")
+	reserved("default/db-0")
+	c.kubectl("delete", "statefulset", "db")
+	reserved()
+}
+
+// failover is generous by default, for busy machines. An idle one takes less than 30 seconds.
+var failover = flag.Duration("failover", 2*time.Minute, "the longest time that TestPowerCut allows from the taint until the pods run")
 
 // inUse returns when exactly the addresses of these pods are in use according to the blocks, each on the node of its pod.
 func (c *cluster) inUse(pods []pod) {

@@ -12,7 +12,7 @@ import (
 const statusObjects = `apiVersion: underlay-cni.github.io/v1alpha1
 kind: IPPool
 metadata: {name: few}
-spec: {sticky: Required, ipv4: {ranges: [{subnet: 192.0.2.0/24, start: 192.0.2.200, end: 192.0.2.201}]}}
+spec: {sticky: true, ipv4: {ranges: [{subnet: 192.0.2.0/24, start: 192.0.2.200, end: 192.0.2.201}]}}
 ---
 apiVersion: underlay-cni.github.io/v1alpha1
 kind: Network

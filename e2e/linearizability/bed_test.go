@@ -18,10 +18,10 @@ const (
 
 var (
 	// soft has fewer addresses than all workers together want.
-	softPool = lab.Pool("soft", `sticky: Preferred,
+	softPool = lab.Pool("soft", `
 		ipv4: {ranges: [{subnet: 192.0.2.0/24, start: 192.0.2.64, end: 192.0.2.107}]}`)
 	// strict keeps addresses for longer than any clock jump.
-	strictPool = lab.Pool("strict", `sticky: Required, stickyFor: 100000h,
+	strictPool = lab.Pool("strict", `sticky: true, stickyFor: 100000h,
 		ipv4: {ranges: [{subnet: 198.51.100.0/24, start: 198.51.100.16, end: 198.51.100.31}]}`)
 )
 

@@ -398,6 +398,7 @@ func TestKubernetesRights(t *testing.T) {
 			"[k8s.cni.cncf.io] [multi-networkpolicies] [list watch]",
 			"[policy.networking.k8s.io] [clusternetworkpolicies] [list watch]",
 			"[apiextensions.k8s.io] [customresourcedefinitions] [list watch]",
+			"[apps] [statefulsets] [get list watch]",
 			"[] [services] [list watch]",
 			"[networking.k8s.io] [servicecidrs] [list watch]",
 			"[underlay-cni.github.io] [serviceaddresssets controllersets] [get list watch create update]",

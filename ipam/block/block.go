@@ -27,8 +27,11 @@ type Ledger interface {
 	// AddBlock adds a block to the ledger, after the datastore has confirmed this node's claim with that
 	// revision. If the ledger has the block already, it gets the new revision and is no longer releasing.
 	// If owner is not "" and the block has a single address, that address is kept for owner by a cooldown of
-	// at least ten minutes.
+	// at least ten minutes. The record has no reservation, so an unused address loses the one that it has in the ledger.
 	AddBlock(ctx context.Context, poolUID string, cidr netip.Prefix, revision int64, owner string) error
+	// AddReserved is AddBlock for a block of one address, and gives the address the reservation of its record, which may be none.
+	// An address that is quarantined, or allocated to another owner, does not change.
+	AddReserved(ctx context.Context, poolUID string, cidr netip.Prefix, revision int64, owner string, r ipam.Reservation) error
 	// StopAllocating marks a block as releasing, so that no more addresses are allocated from it. If one of its
 	// addresses is in use, it returns false and changes nothing.
 	StopAllocating(ctx context.Context, poolUID string, cidr netip.Prefix) (bool, error)

@@ -1,14 +1,12 @@
 package block
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"iter"
 	"net/netip"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/underlay-cni/underlay/ipam"
@@ -26,6 +24,12 @@ type Request struct {
 	Addresses []netip.Addr
 	// Owner is the pod ("namespace/name") or container.
 	Owner string
+	// Reservation has Kind and Interface if the addresses are to be reserved for Owner.
+	Reservation ipam.Reservation
+	// MAC returns that of a new reservation, for its first address. It may be nil.
+	MAC func(netip.Addr) (string, error)
+	// Awaits is the address of the RemoteAddressError that the last attempt has returned; zero for none.
+	Awaits netip.Addr
 	// Fallback: the ledger has an address that it uses if the cluster has no other, so other nodes are not asked for theirs.
 	Fallback bool
 }
@@ -60,27 +64,30 @@ func (m *Manager) Claim(ctx context.Context, req Request) error {
 		}
 		requested[i] = a
 	}
+	var err error
+	if !req.Reservation.IsZero() && p.Sticky {
+		err, requested = m.reserve(ctx, p, req, requested), nil
+	}
 	for i, a := range requested {
-		var err error
 		if a.IsValid() {
 			err = m.claimAddress(ctx, p, a, req.Owner)
 		} else {
 			err = m.claimAny(ctx, p, i, req.Owner, req.Fallback, turn)
 		}
-		switch {
-		case isUnavailable(err), err != nil && ctx.Err() != nil:
-			return &RetryError{err}
-		case err != nil:
-			return err
+		if err != nil {
+			break
 		}
 	}
-	return nil
+	if isUnavailable(err) || err != nil && ctx.Err() != nil {
+		return &RetryError{err}
+	}
+	return err
 }
 
 // needsTurn reports whether a claim has to wait for the lock. It does not if any single address will do: then it only takes
 // a block that this node does not hold, and each ADD needs its own. One block of several addresses is enough for all that wait.
 func (m *Manager) needsTurn(p Pool, req Request) bool {
-	return len(req.Addresses) > 0 || !p.hasSingleAddresses() || p.IsSticky(req.Owner) || req.Owner != "" && !m.isAdopted(p.UID)
+	return len(req.Addresses) > 0 || !p.hasSingleAddresses() || !req.Reservation.IsZero() || req.Owner != "" && !m.isAdopted(p.UID)
 }
 
 // claimAddress claims the block of an address that was explicitly requested.
@@ -97,10 +104,10 @@ func (m *Manager) claimAddress(ctx context.Context, p Pool, a netip.Addr, owner 
 	switch {
 	case err != nil:
 		return err
-	case r.Node != "" && r.Node != m.Node:
+	case r.Node != "" && r.Node != m.Node && (r.InUse || r.Reservation.IsZero()):
 		return m.askOtherNode(ctx, a, r, owner)
-	case r.Node == "" && r.Revision != 0 && r.Owner != owner && !m.claimable(p, r):
-		return &ipam.AddressInUseError{Addr: a, Reason: fmt.Sprintf("reserved for %s; to free it: underlayctl address release %s", r.Owner, a)}
+	case !r.Reservation.IsZero():
+		return &ipam.AddressInUseError{Addr: a, Reason: ipam.ReservedReason(r.Owner, a)}
 	}
 	if r.Revision == 0 {
 		err = m.claimRequestedBlock(ctx, p, a, owner)
@@ -139,8 +146,7 @@ func (m *Manager) askOtherNode(ctx context.Context, a netip.Addr, r datastore.Bl
 // claimAny makes sure that the ledger has an address of range set i for an owner. It uses the first of these that exists:
 //
 //  1. an address that the ledger keeps for the owner
-//  2. the block that the datastore has for the owner. It looks for one only in a sticky pool with blocks of one address, or until a
-//     Sync has adopted all blocks of this node
+//  2. the block that the owner had on this node before a boot, until a Sync has adopted all blocks
 //  3. any other free address in the ledger
 //  4. a block that this node does not hold; see claimFree
 //
@@ -153,91 +159,37 @@ func (m *Manager) claimAny(ctx context.Context, p Pool, i int, owner string, fal
 	set, free := p.RangeSets[i], usage.Unused[i]
 	for _, l := range ledgerBlocks {
 		if l.Claimed && !l.Releasing && l.InUse == 0 && l.Owner != "" && set.CountIn(l.CIDR) > 0 {
-			if l.Owner == owner {
+			if l.Owner == owner && l.Reservation.IsZero() {
 				return nil // 1
 			}
 			free-- // a block of one address, kept for another owner
 		}
 	}
-	sticky := p.IsSticky(owner) && p.BlockOf(set[0].First).IsSingleIP()
-	mayHaveBlock := turn && (sticky || owner != "" && !m.isAdopted(p.UID))
-	if free > 0 && !mayHaveBlock {
-		return nil // 3
-	}
-	if mayHaveBlock {
-		if claimed, err := m.claimReserved(ctx, p, set, owner, ledgerBlocks); claimed || err != nil {
+	if turn && owner != "" && !m.isAdopted(p.UID) {
+		if adopted, err := m.adoptLast(ctx, p, set, owner, ledgerBlocks); adopted || err != nil {
 			return err // 2
 		}
-		if free > 0 {
-			return m.assignSpare(ctx, p, set, owner, ledgerBlocks) // 3
-		}
+	}
+	if free > 0 {
+		return nil // 3
 	}
 	return m.claimFree(ctx, p, set, owner, fallback) // 4
 }
 
-// claimReserved claims the owner's block: one that is reserved for the owner, or one whose record names this node but which the ledger
-// lacks. If another node holds it and Sticky is "required", the error is a RetryError that wraps a RemoteAddressError.
-func (m *Manager) claimReserved(ctx context.Context, p Pool, set ipam.RangeSet, owner string, ledgerBlocks []ipam.BlockOnNode) (claimed bool, err error) {
+// adoptLast adopts a block that is not reserved, and whose record names the owner and this node, but which the ledger lacks.
+func (m *Manager) adoptLast(ctx context.Context, p Pool, set ipam.RangeSet, owner string, ledgerBlocks []ipam.BlockOnNode) (adopted bool, err error) {
 	records, err := m.list(ctx, datastore.Selector{Pool: p.UID, Owner: owner})
-	if err != nil {
-		return false, err
-	}
-	// An owner may have several records: if it got another address while its node was off, the former one may be reserved for it as well. Its
-	// last address is the one that a node holds or, if none does, the one that was reserved last.
-	slices.SortFunc(records, func(a, b datastore.Block) int {
-		return cmp.Or(strings.Compare(string(b.Node), string(a.Node)), b.ReservedAt.Compare(a.ReservedAt))
-	})
 	for _, r := range records {
 		inLedger := slices.ContainsFunc(ledgerBlocks, func(l ipam.BlockOnNode) bool { return l.CIDR == r.CIDR })
-		switch {
-		case set.CountIn(r.CIDR) == 0:
-		case r.Node == "" || r.Node == m.Node && !inLedger:
-			err := m.claimBlock(ctx, ipam.BlockOnNode{}, r, m.spec(p, r.CIDR, owner))
-			if lostRace(err) { // a claim of another block would give the owner two addresses
-				err = &RetryError{fmt.Errorf("address %s of %s: another node is changing its block: %w", r.CIDR.Addr(), owner, err)}
-			}
-			return true, err
-		case r.Node != m.Node && p.Sticky == ipam.StickyRequired:
-			return false, &RetryError{&RemoteAddressError{r.CIDR.Addr(), owner, r.Node}}
-		}
-	}
-	return false, nil
-}
-
-// assignSpare keeps a free address of this node for an owner if the pool's Sticky is "required"; else the ledger chooses one.
-// assignSpare first writes the owner into the record, and only then lets the ledger keep the address for that owner. Otherwise the
-// owner's next ADD could run on another node before this node's Sync has recorded the owner, and would get a second address.
-func (m *Manager) assignSpare(ctx context.Context, p Pool, set ipam.RangeSet, owner string, ledgerBlocks []ipam.BlockOnNode) error {
-	if p.Sticky != ipam.StickyRequired {
-		return nil
-	}
-	for _, l := range ledgerBlocks {
-		if !l.Claimed || l.Releasing || l.InUse > 0 || l.Owner != "" || set.CountIn(l.CIDR) == 0 {
+		if r.Node != m.Node || inLedger || !r.Reservation.IsZero() || set.CountIn(r.CIDR) == 0 {
 			continue
 		}
-		r, err := m.read(ctx, p, l.CIDR)
-		if err != nil {
-			return err
+		if err = m.claimBlock(ctx, ipam.BlockOnNode{}, r, m.spec(p, r.CIDR, owner)); lostRace(err) {
+			err = &RetryError{fmt.Errorf("address %s of %s: another node is changing its block: %w", r.CIDR.Addr(), owner, err)}
 		}
-		if r.Node != m.Node {
-			continue // Sync removes the block from the ledger
-		}
-		r, err = m.write(ctx, r, m.spec(p, l.CIDR, owner))
-		if lostRace(err) {
-			return &RetryError{fmt.Errorf("block %s was changed: %w", l.CIDR, err)}
-		}
-		if err != nil {
-			return err
-		}
-		return m.Ledger.AddBlock(ctx, r.Pool, r.CIDR, r.Revision, owner)
+		return true, err
 	}
-	return &RetryError{errors.New("the free addresses of this node were allocated meanwhile")}
-}
-
-// claimable reports whether a reserved block may be claimed for another owner. In a "preferred" pool it always may, but
-// claimAny uses such blocks last.
-func (m *Manager) claimable(p Pool, r datastore.Block) bool {
-	return r.Node == "" && (p.Sticky != ipam.StickyRequired || elapsed(m.Now(), r.ReservedAt, p.StickyFor))
+	return false, err
 }
 
 // lostRace reports whether another node has created, changed or deleted the record meanwhile.
@@ -245,52 +197,20 @@ func lostRace(err error) bool {
 	return errors.Is(err, datastore.ErrExists) || errors.Is(err, datastore.ErrConflict) || errors.Is(err, datastore.ErrNotFound)
 }
 
-// claimNewBlock claims a block without a record. It deletes the record again if the pool is over its quota. With sticky "required", it also
-// does so if another node has just created a block for the same owner, unless the address was requested.
-func (m *Manager) claimNewBlock(ctx context.Context, p Pool, want datastore.BlockSpec, requested bool) error {
+// claimNewBlock claims a block without a record. It deletes the record again if the pool is over its quota.
+func (m *Manager) claimNewBlock(ctx context.Context, p Pool, want datastore.BlockSpec) error {
 	defer m.claims.begin(want.CIDR)()
 	r, err := m.Datastore.CreateBlock(ctx, want)
 	if err != nil {
 		return err
 	}
-	unique := p.Sticky == ipam.StickyRequired && p.IsSticky(want.Owner) && !requested
-	if p.Quota > 0 || unique {
-		if err := m.checkCreated(ctx, p, r, unique); err != nil {
-			ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), undoTimeout) // the ADD may have been canceled
-			defer cancel()
-			return errors.Join(err, m.Datastore.DeleteBlock(ctx, r))
-		}
+	if err := m.checkQuota(ctx, p, r); err != nil {
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), undoTimeout) // the ADD may have been canceled
+		defer cancel()
+		return errors.Join(err, m.Datastore.DeleteBlock(ctx, r))
 	}
 	m.Notify(Claimed, r.BlockSpec)
 	return m.Ledger.AddBlock(ctx, r.Pool, r.CIDR, r.Revision, r.Owner)
-}
-
-// checkCreated returns errQuotaExceeded if a new block exceeds the quota of its pool, and a *RetryError if unique is set and another node has
-// an older block of the same owner.
-func (m *Manager) checkCreated(ctx context.Context, p Pool, created datastore.Block, unique bool) error {
-	if err := m.checkQuota(ctx, p, created); err != nil || !unique {
-		return err
-	}
-	records, err := m.list(ctx, datastore.Selector{Pool: p.UID, Owner: created.Owner})
-	if err != nil {
-		return err
-	}
-	for _, r := range records {
-		if r.Node != m.Node && datastore.CompareAge(r, created) <= 0 && p.inSameSet(r.CIDR, created.CIDR) {
-			return &RetryError{fmt.Errorf("another node has claimed address %s for %s at the same time", r.CIDR.Addr(), r.Owner)}
-		}
-	}
-	return nil
-}
-
-// hasAnotherBlock reports whether the owner of b has a second block in the same range set, which Sticky "required" does not allow. In
-// other pools it returns false.
-func (m *Manager) hasAnotherBlock(ctx context.Context, p Pool, b datastore.Block) (bool, error) {
-	if p.Sticky != ipam.StickyRequired || !p.IsSticky(b.Owner) {
-		return false, nil
-	}
-	records, err := m.list(ctx, datastore.Selector{Pool: p.UID, Owner: b.Owner})
-	return slices.ContainsFunc(records, func(r datastore.Block) bool { return r.CIDR != b.CIDR && p.inSameSet(r.CIDR, b.CIDR) }), err
 }
 
 // RetryError is returned for temporary failures, such as an unavailable datastore. The agent retries until the ADD

@@ -7,8 +7,6 @@ import (
 	"slices"
 	"strings"
 	"testing"
-
-	"github.com/underlay-cni/underlay/ipam"
 )
 
 // deep is for changes of the protocol: go test ./ipam/block -run Explore -deep.
@@ -26,7 +24,8 @@ type rules struct {
 	asks     bool // claims from a full pool ask other nodes for unused addresses, which makes four times as many worlds
 	hints    bool // claims get hints, which have nothing to do with the record
 	beside   bool // the first node claims a free address beside its other operations
-	sticky   ipam.Sticky
+	sticky   bool // two owners reserve the address
+	mixed    bool // only one does, and other containers reserve nothing
 	removal  bool // operators remove nodes that are switched off
 	returns  bool // and nodes whose agent is stopped, which return with their ledger
 	wrongly  bool // and nodes that are running
@@ -53,6 +52,8 @@ const (
 	noHoldForAll              // the hold ends before all nodes have claimed again what they use
 	noTurns                   // a node runs two operations concurrently
 	noOverlapCheck            // a Sync does not leave out a block that a claim beside it is writing
+	noRecordFirst             // a container gets the address before the record has its reservation
+	noOwnerCheck              // the controller ends the reservation of an owner that exists
 	noFileFirst               // the state file drops a block only after its record is deleted
 )
 
@@ -101,10 +102,10 @@ func (x *explorer) next(s *world, add func(t *world, fair bool, host int8, text 
 			add(&t, true, 2, "a late "+callNames[c.kind]+" arrives")
 		}
 	}
-	if s.record.node == 0 && s.record.rev != 0 && !s.record.old {
+	if s.promised != 0 && s.hosts[0].live != s.promised+1 && s.hosts[1].live != s.promised+1 {
 		t := *s
-		t.record.old = true
-		add(&t, true, 2, "the reservation is over")
+		t.promised = 0
+		add(&t, true, 2, "the owner is deleted")
 	}
 	if x.restore {
 		x.backup(s, add)
@@ -139,10 +140,10 @@ func (x *explorer) backup(s *world, add func(*world, bool, int8, string)) {
 }
 
 var callNames = [...]string{askHint: "hint", readBlock: "read", listBlocks: "list", createBlock: "create", updateBlock: "swap", deleteBlock: "delete",
-	addBlock: "AddBlock", stopAllocating: "StopAllocating", removeBlock: "RemoveBlock", setBlocks: "SetBlocks"}
+	addBlock: "AddBlock", addReserved: "AddReserved", stopAllocating: "StopAllocating", removeBlock: "RemoveBlock", setBlocks: "SetBlocks"}
 
 var opNames = [...]string{syncIdle: "Sync, no spares needed", syncBusy: "Sync, a spare needed", claimAny: "Claim", claimNamed: "Claim of the address",
-	removeOther: "RemoveNode of the other", recoverAll: "Recover"}
+	removeOther: "RemoveNode of the other", recoverAll: "Recover", endReservations: "EndReservations"}
 
 func (x *explorer) nextOfHost(s *world, n int8, add func(*world, bool, int8, string)) {
 	h := &s.hosts[n]
@@ -156,15 +157,18 @@ func (x *explorer) nextOfHost(s *world, n int8, add func(*world, bool, int8, str
 		t := *s
 		t.hosts[n].live = 0
 		t.hosts[n].block.owner = 0
-		if x.sticky != ipam.StickyOff {
-			t.hosts[n].block.owner = h.live - 1
+		if h.block.reserved != notReserved {
+			t.hosts[n].block.owner, t.hosts[n].block.reserved = h.live-1, reservedUsed
 		}
 		add(&t, true, n, "DEL")
 	} else if b := h.block; b.claimed && !b.releasing && !(x.returns && h.memory.hold == mustRecover) {
 		for _, o := range x.owners() {
-			if b.owner == 0 || b.owner == o || x.sticky == ipam.StickyPreferred {
+			if b.reserved == notReserved && (o == 0 || x.broken == noRecordFirst) || b.reserved != notReserved && b.owner == o {
 				t := *s
 				t.hosts[n].live, t.hosts[n].block.owner = o+1, 0
+				if o != 0 {
+					t.promised, t.hosts[n].block.reserved = o, max(b.reserved, reservedNew)
+				}
 				add(&t, true, n, "ADD")
 			}
 		}
@@ -205,10 +209,13 @@ func (x *explorer) startClaim(s *world, n int8, add func(*world, bool, int8, str
 
 // owners returns the owners of containers: one without a name, or two in a sticky pool.
 func (x *explorer) owners() []int8 {
-	if x.sticky == ipam.StickyOff {
-		return []int8{0}
+	switch {
+	case x.mixed:
+		return []int8{0, 1}
+	case x.sticky:
+		return []int8{1, 2}
 	}
-	return []int8{1, 2}
+	return []int8{0}
 }
 
 // start starts an operation.
@@ -244,6 +251,9 @@ func (x *explorer) start(s *world, n int8, add func(*world, bool, int8, string))
 				begin(claimNamed, o)
 			}
 		}
+	}
+	if (n == 0 || s.hosts[0].off) && s.record.rev != 0 && s.record.node == 0 && (s.promised == 0 || x.broken == noOwnerCheck) {
+		begin(endReservations, 0)
 	}
 	if h.file && !h.block.claimed {
 		t := *s
@@ -381,8 +391,19 @@ func (x *explorer) local(s *world, n int8, c call) answer {
 	switch c.kind {
 	case addBlock:
 		h.block.claimed, h.block.releasing, h.block.rev = true, false, c.record.rev
+		if h.live == 0 && h.block.reserved != notReserved {
+			h.block.owner, h.block.reserved = 0, notReserved
+		}
 		if c.record.owner != 0 && h.live == 0 {
 			h.block.owner = c.record.owner
+		}
+	case addReserved:
+		h.block.claimed, h.block.releasing, h.block.rev = true, false, c.record.rev
+		if h.live == 0 {
+			h.block.owner = c.record.owner
+		}
+		if h.live == 0 || h.live-1 == c.record.owner {
+			h.block.reserved = c.record.reserved
 		}
 	case stopAllocating:
 		if !h.block.claimed || h.live != 0 && x.broken != noUseCheck {
@@ -486,6 +507,7 @@ const (
 	limit = 10_000_000 // worlds
 
 	twoHolders = "two running containers have the address"
+	notKept    = "an owner that exists has had the address, and the record is not reserved for it"
 	lost       = "there is an owner that can never get the address on node"
 )
 
@@ -500,6 +522,9 @@ func (x *explorer) explore() (string, int) {
 		s := x.worlds[i]
 		if s.hosts[0].live != 0 && s.hosts[1].live != 0 {
 			return twoHolders, i
+		}
+		if s.promised != 0 && (s.record.owner != s.promised || s.record.reserved == notReserved) {
+			return notKept, i
 		}
 		if len(x.worlds) > limit {
 			return "too many worlds", i
@@ -572,8 +597,8 @@ func TestExplore(t *testing.T) {
 		{name: "wrong hints for spares, and about unused addresses", hints: true, spares: true, asks: true},
 		{name: "a claim beside other operations", beside: true, asks: true},
 		{name: "addresses requested by name", faults: 1, named: true},
-		{name: "sticky, preferred", sticky: ipam.StickyPreferred},
-		{name: "sticky, required", late: 1, sticky: ipam.StickyRequired},
+		{name: "two owners", sticky: true},
+		{name: "a reservation and a power cut", faults: 1, sticky: true, mixed: true, removal: true, knownOff: true},
 		{name: "a node that is off is removed", late: 1, faults: 1, removal: true},
 		{name: "a node that is known to be off is removed", late: 1, faults: 1, removal: true, knownOff: true},
 		{name: "a removed node returns with its ledger", late: 1, faults: 1, removal: true, returns: true},
@@ -607,7 +632,9 @@ func TestExploreFindsMistakes(t *testing.T) {
 		{name: "the ledger last", late: 1, faults: 1, broken: noLedgerFirst},
 		{name: "released at any revision", late: 1, faults: 1, broken: noRevision},
 		{name: "released under a container", late: 1, faults: 1, broken: noUseCheck},
-		{name: "reserved record claimed at any revision", sticky: ipam.StickyPreferred, broken: noReservedAt},
+		{name: "reserved record claimed at any revision", sticky: true, broken: noReservedAt},
+		{name: "the reservation is written after the ADD", sticky: true, broken: noRecordFirst},
+		{name: "a reservation ends while its owner exists", sticky: true, broken: noOwnerCheck},
 		{name: "a living node is removed without time to object", late: 1, removal: true, wrongly: true, broken: noTimeToObject},
 		{name: "late claims of a removed node stay", late: 1, faults: 1, removal: true, broken: noMarkAgain},
 		{name: "restored, not detected", late: 1, restore: true, broken: noHold},
@@ -619,7 +646,7 @@ func TestExploreFindsMistakes(t *testing.T) {
 		t.Run(r.name, func(t *testing.T) {
 			x := &explorer{rules: &r, runner: newRunner(&r)}
 			result, i := x.explore()
-			if result != twoHolders && !strings.HasPrefix(result, lost) {
+			if result != twoHolders && result != notKept && !strings.HasPrefix(result, lost) {
 				t.Fatalf("%d worlds, and nothing found: %s", len(x.worlds), result)
 			}
 			t.Logf("%s:\n%s", result, x.trace(i))

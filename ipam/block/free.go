@@ -56,16 +56,15 @@ type shortage struct {
 // claimFree claims a block that this node does not hold. It uses the first of these that exists:
 //
 //  1. a block without a record that a hint names. Without hints: a random one, and then any one in a list of the pool
-//  2. of the claimable blocks reserved for others, the one reserved longest ago
-//  3. if fallback is set, the ledger's fallback address, without a claim (see Request.Fallback). A range set larger than
+//  2. if fallback is set, the ledger's fallback address, without a claim (see Request.Fallback). A range set larger than
 //     maxFallbackList is then not listed
-//  4. an unused address of another node, as soon as that node has released it
+//  3. an unused address of another node, as soon as that node has released it
 func (m *Manager) claimFree(ctx context.Context, p Pool, set ipam.RangeSet, owner string, fallback bool) error {
 	var s shortage
 	hinted, err := m.claimHinted(ctx, p, set, owner, Question{})
 	switch {
 	case errors.Is(err, errNotNow) && fallback:
-		return nil // 3
+		return nil // 2
 	case errors.Is(err, errNoHint):
 		s, err = m.claimUnhinted(ctx, p, set, owner, !fallback || set.Size() <= maxFallbackList)
 	case hinted != nil:
@@ -77,30 +76,17 @@ func (m *Manager) claimFree(ctx context.Context, p Pool, set ipam.RangeSet, owne
 	if !foundNone(err) {
 		return err // 1
 	}
-	reserved := slices.DeleteFunc(slices.Clone(s.records), func(r datastore.Block) bool { return !m.claimable(p, r) || set.CountIn(r.CIDR) == 0 })
-	slices.SortFunc(reserved, func(a, b datastore.Block) int { return a.ReservedAt.Compare(b.ReservedAt) })
-	for _, r := range reserved {
-		if err := m.claimOfOther(ctx, p, r, owner); !lostRace(err) {
-			return err // 2
-		}
-	}
 	if fallback {
-		return nil // 3
+		return nil // 2
 	}
-	return m.askForUnused(ctx, p, set, s) // 4
-}
-
-// claimOfOther claims a block that is reserved for another owner.
-func (m *Manager) claimOfOther(ctx context.Context, p Pool, r datastore.Block, owner string) error {
-	defer m.claims.begin(r.CIDR)()
-	return m.claimBlock(ctx, ipam.BlockOnNode{}, r, m.spec(p, r.CIDR, owner))
+	return m.askForUnused(ctx, p, set, s) // 3
 }
 
 // claimRequestedBlock claims the block of a requested address, which has no record.
 func (m *Manager) claimRequestedBlock(ctx context.Context, p Pool, a netip.Addr, owner string) error {
 	want := m.spec(p, p.BlockOf(a), owner)
 	if p.Quota == 0 {
-		return m.claimNewBlock(ctx, p, want, true)
+		return m.claimNewBlock(ctx, p, want)
 	}
 	i, _, _ := p.FindRequested(a)
 	set := p.RangeSets[i]
@@ -109,12 +95,12 @@ func (m *Manager) claimRequestedBlock(ctx context.Context, p Pool, a netip.Addr,
 	switch {
 	case h.Free == a:
 		p.Quota = 0 // the hint has counted the block
-		return m.claimNewBlock(ctx, p, want, true)
+		return m.claimNewBlock(ctx, p, want)
 	case h.Shortage != nil:
 		s, err = m.readShortage(ctx, p, h.Shortage)
 	case errors.Is(err, errNotNow):
 	default:
-		if err := m.claimNewBlock(ctx, p, want, true); !errors.Is(err, errQuotaExceeded) {
+		if err := m.claimNewBlock(ctx, p, want); !errors.Is(err, errQuotaExceeded) {
 			return err
 		}
 		s, err = m.listShortage(ctx, p, set, true)
@@ -159,7 +145,7 @@ func (m *Manager) claimHinted(ctx context.Context, p Pool, set ipam.RangeSet, ow
 		case !usable || h.Free.Zone() != "" || slices.Contains(tried, p.BlockOf(h.Free)):
 			return nil, errNoHint
 		}
-		if err := m.claimNewBlock(ctx, p, m.spec(p, p.BlockOf(h.Free), owner), false); !lostRace(err) {
+		if err := m.claimNewBlock(ctx, p, m.spec(p, p.BlockOf(h.Free), owner)); !lostRace(err) {
 			return nil, err
 		}
 		tried = append(tried, p.BlockOf(h.Free))
@@ -245,8 +231,8 @@ func (m *Manager) checkQuota(ctx context.Context, p Pool, created datastore.Bloc
 }
 
 // isUnused reports whether the node that holds a block releases it on request.
-func (p Pool) isUnused(r datastore.BlockSpec) bool {
-	return !r.InUse && r.Node != "" && !(p.Sticky == ipam.StickyRequired && p.IsSticky(r.Owner))
+func isUnused(r datastore.BlockSpec) bool {
+	return !r.InUse && r.Node != "" && r.Reservation.IsZero()
 }
 
 // askForUnused asks another node to release an unused block of the range set; if the quota is exceeded, one of any range set. In a
@@ -256,7 +242,7 @@ func (m *Manager) askForUnused(ctx context.Context, p Pool, set ipam.RangeSet, s
 	const askInterval = 2 * time.Second
 	asked, recently, next := false, false, datastore.Block{}
 	for _, r := range s.records {
-		if !p.isUnused(r.BlockSpec) || r.Node == m.Node || !s.overQuota && set.CountIn(r.CIDR) == 0 {
+		if !isUnused(r.BlockSpec) || r.Node == m.Node || !s.overQuota && set.CountIn(r.CIDR) == 0 {
 			continue
 		}
 		if r.ReleaseRequestedAt.IsZero() {
@@ -285,7 +271,7 @@ func (m *Manager) claimAnyNewBlock(ctx context.Context, p Pool, set ipam.RangeSe
 		if !ok {
 			break
 		}
-		if err := m.claimNewBlock(ctx, p, m.spec(p, p.BlockOf(a), owner), false); !lostRace(err) {
+		if err := m.claimNewBlock(ctx, p, m.spec(p, p.BlockOf(a), owner)); !lostRace(err) {
 			return err
 		}
 		taken[p.BlockOf(a)] = true

@@ -28,9 +28,10 @@ type memLedger struct {
 
 // use is the state of an address: used by a container, or in cooldown.
 type use struct {
-	owner     string
-	container int // 0 for none
-	since     time.Time
+	owner       string
+	container   int // 0 for none
+	since       time.Time
+	reservation ipam.Reservation
 }
 
 func (l *memLedger) PoolOnNode(context.Context, string) (ipam.PoolOnNode, error) {
@@ -81,12 +82,12 @@ func (l *memLedger) blocksOnNode() (out []ipam.BlockOnNode) {
 			if b.InUse == 0 && use.since.After(b.IdleSince) {
 				b.IdleSince = use.since
 			}
-			if l.now().Sub(use.since) < l.pool.CooldownFor(use.owner) {
+			if l.now().Sub(use.since) < l.pool.Cooldown || !use.reservation.IsZero() {
 				b.Cooldown++
 			}
 		}
 		if cidr.IsSingleIP() {
-			if b.Owner = use.owner; use.container != 0 {
+			if b.Owner, b.Reservation = use.owner, use.reservation; use.container != 0 {
 				b.MAC = fmt.Sprintf("02:00:00:00:00:%02x", use.container%256)
 			}
 		}
@@ -102,6 +103,9 @@ func (l *memLedger) blocksOnNode() (out []ipam.BlockOnNode) {
 }
 
 func (l *memLedger) AddBlock(_ context.Context, _ string, cidr netip.Prefix, revision int64, owner string) error {
+	if u := l.addrs[cidr.Addr()]; u.container == 0 && !u.reservation.IsZero() {
+		delete(l.addrs, cidr.Addr())
+	}
 	b, ok := l.blocks[cidr]
 	if !ok {
 		b = ipam.BlockOnNode{CIDR: cidr, Claimed: true, IdleSince: l.now()}
@@ -112,6 +116,15 @@ func (l *memLedger) AddBlock(_ context.Context, _ string, cidr netip.Prefix, rev
 		l.addrs[cidr.Addr()] = use{owner: owner, since: l.now()}
 	}
 	return nil
+}
+
+func (l *memLedger) AddReserved(ctx context.Context, pool string, cidr netip.Prefix, revision int64, owner string, r ipam.Reservation) error {
+	u := l.addrs[cidr.Addr()]
+	err := l.AddBlock(ctx, pool, cidr, revision, "")
+	if u.container == 0 || u.owner == owner {
+		l.addrs[cidr.Addr()] = use{owner, u.container, cmp.Or(u.since, l.now()), r}
+	}
+	return err
 }
 
 func (l *memLedger) StopAllocating(_ context.Context, _ string, cidr netip.Prefix) (bool, error) {
@@ -138,7 +151,12 @@ func (l *memLedger) RemoveBlock(_ context.Context, _ string, cidr netip.Prefix) 
 
 // allocate does what a plugin does. It returns the owner's last address of each range set
 // or, if there is none, a free address, or the one with the oldest cooldown.
-func (l *memLedger) allocate(container int, owner string) (out []netip.Addr) {
+func (l *memLedger) allocate(container int, owner string) []netip.Addr {
+	return l.allocateFor(container, owner, "")
+}
+
+// allocateFor returns only addresses that are reserved for the interface, unless that is "".
+func (l *memLedger) allocateFor(container int, owner, ifName string) (out []netip.Addr) {
 	for _, set := range l.pool.RangeSets {
 		var best netip.Addr
 		rank := func(a netip.Addr) int64 {
@@ -154,8 +172,8 @@ func (l *memLedger) allocate(container int, owner string) (out []netip.Addr) {
 		for cidr, b := range l.blocks {
 			for a := cidr.Addr(); cidr.Contains(a) && !b.Releasing; a = a.Next() {
 				use := l.addrs[a]
-				reserved := l.pool.Sticky == ipam.StickyRequired && use.owner != "" && use.owner != owner
-				if _, usable := set.Find(a); usable && use.container == 0 && !reserved &&
+				fits := use.reservation.Interface == ifName && (ifName == "" || use.owner == owner)
+				if _, usable := set.Find(a); usable && use.container == 0 && fits &&
 					(!best.IsValid() || cmp.Or(cmp.Compare(rank(a), rank(best)), a.Compare(best)) < 0) {
 					best = a
 				}
@@ -167,7 +185,7 @@ func (l *memLedger) allocate(container int, owner string) (out []netip.Addr) {
 		out = append(out, best)
 	}
 	for _, a := range out {
-		l.addrs[a] = use{owner, container, l.now()}
+		l.addrs[a] = use{owner, container, l.now(), l.addrs[a].reservation}
 	}
 	l.recent = append(l.recent, l.now())
 	return out
@@ -177,7 +195,8 @@ func (l *memLedger) allocate(container int, owner string) (out []netip.Addr) {
 func (l *memLedger) release(container int) {
 	for a, u := range l.addrs {
 		if u.container == container {
-			l.addrs[a] = use{owner: u.owner, since: l.now()}
+			u.container, u.since, u.reservation.Used = 0, l.now(), !u.reservation.IsZero()
+			l.addrs[a] = u
 		}
 	}
 }
@@ -297,17 +316,26 @@ func (c *cluster) sync() {
 // add is an ADD. It allocates from the ledger, after a claim if the ledger has no
 // address.
 func (n *testNode) add(container int, owner string) ([]netip.Addr, error) {
-	sticky := n.ledger.pool.IsSticky(owner)
+	if n.ledger.pool.Sticky && ipam.IsPod(owner) {
+		return n.addFor(container, reserving(owner, "eth0"))
+	}
+	return n.addFor(container, Request{Pool: uid, Owner: owner})
+}
+
+// reserving returns the request of a StatefulSet's pod. Its MAC ends with the last octet of its address.
+func reserving(owner, ifName string) Request {
+	return Request{Pool: uid, Owner: owner, Reservation: ipam.Reservation{Kind: ipam.OwnerStatefulSet, Interface: ifName},
+		MAC: func(a netip.Addr) (string, error) { return fmt.Sprintf("02:00:00:00:01:%02x", a.As16()[15]), nil }}
+}
+
+func (n *testNode) addFor(container int, req Request) ([]netip.Addr, error) {
 	for range 3 {
-		if !sticky {
-			if a := n.ledger.allocate(container, owner); a != nil {
-				return a, nil
-			}
+		if a := n.ledger.allocateFor(container, req.Owner, req.Reservation.Interface); a != nil {
+			return a, nil
 		}
-		if err := n.Claim(context.Background(), Request{Pool: uid, Owner: owner}); err != nil {
+		if err := n.Claim(context.Background(), req); err != nil {
 			return nil, err
 		}
-		sticky = false
 	}
 	return nil, fmt.Errorf("%s has no address after a claim", n.Node)
 }

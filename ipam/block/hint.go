@@ -1,7 +1,6 @@
 package block
 
 import (
-	"cmp"
 	"maps"
 	"math/rand/v2"
 	"net/netip"
@@ -29,7 +28,7 @@ const (
 	// maxSurveys is how many surveys an Index keeps of a pool. Nodes with the same ranges share one.
 	maxSurveys = 256
 	// maxCandidates is the length of Shortage.Candidates.
-	maxCandidates = 5
+	maxCandidates = 2
 )
 
 // Question asks for a block without a record.
@@ -57,7 +56,7 @@ type Hint struct {
 type Shortage struct {
 	// OverQuota: the quota is the reason.
 	OverQuota bool `json:"overQuota,omitempty"`
-	// Candidates has an address of some blocks that the node may get all the same: reserved ones, and unused ones of other
+	// Candidates has an address of some blocks that the node may get all the same: unused ones of other
 	// nodes.
 	Candidates []netip.Addr `json:"candidates,omitempty"`
 	// Figures are for the user.
@@ -277,7 +276,7 @@ func (x *Index) Hint(now time.Time, node datastore.NodeID, p Pool, q Question) (
 	if p.Quota > 0 {
 		quota := uint64(p.Quota) - min(uint64(p.Quota), addresses(in.lengths, nil))
 		if quota < size && q.Spare == 0 {
-			return in.survey(now, p, set).shortage(now, node, q, true), nil
+			return in.survey(now, p, set).shortage(now, node, true), nil
 		}
 		if quota -= min(quota, addresses(in.promisedLengths, nil)); quota < size {
 			return Hint{}, nil
@@ -295,7 +294,7 @@ func (x *Index) Hint(now time.Time, node datastore.NodeID, p Pool, q Question) (
 	if !free.IsValid() {
 		s := in.survey(now, p, set)
 		if len(s.free) == 0 {
-			return s.shortage(now, node, q, false), nil
+			return s.shortage(now, node, false), nil
 		}
 		if free = in.pickFrom(p, set, s); !free.IsValid() {
 			return Hint{}, nil
@@ -358,10 +357,9 @@ type survey struct {
 	made time.Time
 	// free has an address of each block without a record, and untried those that pickFrom has not seen.
 	free, untried []netip.Addr
-	// reserved are the blocks of the range set that others may claim, the oldest first. unused are those that their nodes may
-	// release, in the range set and elsewhere.
-	reserved, unused, unusedElsewhere []*datastore.BlockSpec
-	figures                           ClusterExhaustedError
+	// unused are the blocks that their nodes may release, in the range set and elsewhere.
+	unused, unusedElsewhere []*datastore.BlockSpec
+	figures                 ClusterExhaustedError
 }
 
 // survey returns a recent survey of a range set.
@@ -387,18 +385,13 @@ func (in *poolIndex) survey(now time.Time, p Pool, set ipam.RangeSet) *survey {
 	countIn := set.Counter()
 	for _, b := range in.idle {
 		switch inSet := countIn(b.CIDR) > 0; {
-		case b.Node == "" && inSet && (p.Sticky != ipam.StickyRequired || elapsed(now, b.ReservedAt, p.StickyFor)):
-			s.reserved = append(s.reserved, b)
-		case !p.isUnused(*b):
+		case !isUnused(*b):
 		case inSet:
 			s.unused = append(s.unused, b)
 		default:
 			s.unusedElsewhere = append(s.unusedElsewhere, b)
 		}
 	}
-	slices.SortFunc(s.reserved, func(a, b *datastore.BlockSpec) int {
-		return cmp.Or(a.ReservedAt.Compare(b.ReservedAt), a.CIDR.Compare(b.CIDR))
-	})
 	if len(in.surveys) >= maxSurveys {
 		clear(in.surveys)
 	}
@@ -408,13 +401,8 @@ func (in *poolIndex) survey(now time.Time, p Pool, set ipam.RangeSet) *survey {
 
 // shortage returns the hint for a node that cannot create a block. Of the unused blocks, it names one that nobody has asked for,
 // and the one that was asked for last, if its node may still answer.
-func (s *survey) shortage(now time.Time, node datastore.NodeID, q Question, overQuota bool) Hint {
+func (s *survey) shortage(now time.Time, node datastore.NodeID, overQuota bool) Hint {
 	out := &Shortage{OverQuota: overQuota, Figures: s.figures}
-	if !q.Requested.IsValid() {
-		for _, b := range s.reserved[:min(len(s.reserved), maxCandidates-2)] {
-			out.Candidates = append(out.Candidates, b.CIDR.Addr())
-		}
-	}
 	unused := [][]*datastore.BlockSpec{s.unused}
 	if overQuota {
 		unused = append(unused, s.unusedElsewhere)

@@ -1,6 +1,7 @@
 package block
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"maps"
@@ -13,19 +14,21 @@ import (
 // reclaimTimeout is how long a removed node keeps its blocks, in case it was removed by mistake.
 const reclaimTimeout = 10 * time.Minute
 
-// Leader releases the blocks of removed nodes, and deletes expired reservations. Only one controller runs it at a time, but underlayctl may
+// Leader releases the blocks of removed nodes, and ends reservations. Only one controller runs it at a time, but underlayctl may
 // call RemoveNode concurrently. That is safe because each write is a compare-and-swap.
 type Leader struct {
 	Datastore Datastore
 	// Pools returns the pools of the cluster by UID, without those that are being deleted.
 	Pools func() map[string]ipam.Pool
+	// OrdinalExists reports whether an owner of the kind ipam.OwnerStatefulSet exists. If it is nil, all do.
+	OrdinalExists func(ctx context.Context, owner string) (bool, error)
 	// Now is the time.
 	Now func() time.Time
 
 	// requestedAt is when RemoveNode first read a block with ReleaseRequestedAt, by the revision of the record. If the node
 	// clears the field, the record has another revision.
 	requestedAt map[int64]time.Time
-	// reservedSince is when DeleteExpired first read a reserved block, by the revision of the record.
+	// reservedSince is when EndReservations first read a block without a node, by the revision of the record.
 	reservedSince map[int64]time.Time
 }
 
@@ -49,7 +52,8 @@ func (l *Leader) RemoveNode(ctx context.Context, node datastore.NodeID, off bool
 		since, known := l.requestedAt[r.Revision]
 		switch {
 		case off || known && elapsed(l.Now(), since, reclaimTimeout):
-			if err = deleteOrReserve(ctx, l.Datastore, l.Pools()[r.Pool], r, r.Owner, l.Now()); err == nil {
+			r.Reservation.Used = !r.Reservation.IsZero() // the record may not say yet that a container has the address
+			if err = deleteOrReserve(ctx, l.Datastore, r, l.Now()); err == nil {
 				delete(l.requestedAt, r.Revision)
 			}
 		case r.ReleaseRequestedAt.IsZero():
@@ -79,29 +83,41 @@ func earlier(a, b time.Time) time.Time {
 	return a
 }
 
-// DeleteExpired deletes at most limit blocks reserved for longer than their pool's StickyFor, counted from when DeleteExpired first read
-// the record: ReservedAt may be wrong, because the clocks of hosts may be wrong after a boot. Call it with all records
-// whenever they change, and at next, unless that is zero.
-func (l *Leader) DeleteExpired(ctx context.Context, records []datastore.Block, limit int) (next time.Time, errs error) {
-	pools, before := l.Pools(), l.reservedSince
+// EndReservations deletes at most limit blocks that no node holds, and that no owner will come back for. Call it with all records
+// whenever they or the owners change, and at next, unless that is zero.
+//
+// StickyFor counts from when EndReservations first read the record: ReservedAt may be wrong, because the clocks of hosts may be wrong
+// after a boot.
+func (l *Leader) EndReservations(ctx context.Context, records []datastore.Block, limit int) (next time.Time, errs error) {
+	pools, before, best := l.Pools(), l.reservedSince, bestReservations(records)
 	l.reservedSince = make(map[int64]time.Time)
 	for _, r := range records {
 		p, found := pools[r.Pool]
 		if !found || r.Node != "" {
 			continue
 		}
-		since, known := before[r.Revision]
-		if !known {
-			since = l.Now()
-		}
+		since := cmp.Or(before[r.Revision], l.Now())
 		l.reservedSince[r.Revision] = since
-		if limit <= 0 || !elapsed(l.Now(), since, p.StickyFor) {
-			next = earlier(next, since.Add(p.StickyFor))
+		if limit <= 0 {
+			next = l.Now()
 			continue
 		}
-		limit--
-		err := l.Datastore.DeleteBlock(ctx, r)
-		if isUnavailable(err) {
+		lasts, err := true, error(nil)
+		switch {
+		case !p.Sticky, r.Deleting, best[interfaceOf(r)].CIDR != r.CIDR:
+			lasts = false
+		case r.Reservation.Kind == ipam.OwnerName:
+			if lasts = !elapsed(l.Now(), since, p.StickyFor); lasts {
+				next = earlier(next, since.Add(p.StickyFor))
+			}
+		case r.Reservation.Kind == ipam.OwnerStatefulSet && l.OrdinalExists != nil:
+			lasts, err = l.OrdinalExists(ctx, r.Owner)
+		}
+		if err == nil && !lasts {
+			limit--
+			err = l.Datastore.DeleteBlock(ctx, r)
+		}
+		if isUnavailable(err) || lasts && err != nil {
 			limit = 0
 		}
 		if !lostRace(err) {
@@ -109,4 +125,28 @@ func (l *Leader) DeleteExpired(ctx context.Context, records []datastore.Block, l
 		}
 	}
 	return next, errs
+}
+
+// ownerInterface is what may have one reserved address.
+type ownerInterface struct {
+	pool, owner, name string
+	is4               bool
+}
+
+func interfaceOf(r datastore.Block) ownerInterface {
+	return ownerInterface{r.Pool, r.Owner, r.Reservation.Interface, r.CIDR.Addr().Is4()}
+}
+
+// bestReservations returns the block that each interface keeps. One that a node holds for an ADD does not count yet.
+func bestReservations(records []datastore.Block) map[ownerInterface]*datastore.Block {
+	best := make(map[ownerInterface]*datastore.Block)
+	for i, r := range records {
+		if r.Reservation.IsZero() || r.Deleting || r.Node != "" && !r.InUse {
+			continue
+		}
+		if key := interfaceOf(r); best[key] == nil || compareReservations(r, *best[key]) < 0 {
+			best[key] = &records[i]
+		}
+	}
+	return best
 }

@@ -331,17 +331,12 @@ var (
 
 // listOwn returns the records of this node's blocks of a pool. If the cache has the same blocks and revisions as the ledger, it
 // returns the cached records. That avoids a list request, for which the Kubernetes API server has to read the blocks of all nodes. The
-// cache may lack changes by other nodes, which is safe because each write is a compare-and-swap. In two cases that does not suffice,
-// and listOwn reads the datastore:
-//
-//   - In a sticky pool, an owner could get two reserved addresses: compare-and-swap protects one record, but an owner's second address is
-//     in another.
-//   - Until the first complete Sync after a connection, or during a recovery, the cache may have the records from before the datastore
-//     was restored.
+// cache may lack changes by other nodes, which is safe because each write is a compare-and-swap. But until the first complete Sync
+// after a connection, and during a recovery, the cache may have the records from before the datastore was restored.
 //
 // If the cache differs from the ledger, listOwn returns errCacheBehind for maxCacheLag, unless another node waits for a block.
 func (m *Manager) listOwn(ctx context.Context, p Pool, recovering bool) ([]datastore.Block, error) {
-	if cached, ok := m.Cached(); ok && !recovering && m.isAdopted(p.UID) && p.Sticky == ipam.StickyOff {
+	if cached, ok := m.Cached(); ok && !recovering && m.isAdopted(p.UID) {
 		ledgerBlocks, _, err := m.readLedger(ctx, p)
 		if err != nil {
 			return nil, err
@@ -418,14 +413,14 @@ func (m *Manager) readLedger(ctx context.Context, p Pool) ([]ipam.BlockOnNode, i
 	return l.Blocks, l.Usage, err
 }
 
-// save stores the blocks of this node, without those that are about to be released.
+// save stores the blocks of this node, without those that are about to be released, and those that only an owner may get.
 func (m *Manager) save(poolUID string, ledgerBlocks []ipam.BlockOnNode, records map[netip.Prefix]datastore.Block, surplus map[netip.Prefix]bool) (saved bool) {
 	if m.Store == nil {
 		return true
 	}
 	var blocks []netip.Prefix
 	for _, l := range ledgerBlocks {
-		if l.Claimed && !l.Releasing && !surplus[l.CIDR] && (l.InUse > 0 || !releaseRequested(records[l.CIDR])) {
+		if l.Claimed && !l.Releasing && !surplus[l.CIDR] && l.Reservation.IsZero() && (l.InUse > 0 || !releaseRequested(records[l.CIDR])) {
 			blocks = append(blocks, l.CIDR)
 		}
 	}
@@ -450,23 +445,11 @@ func (m *Manager) reconcile(ctx context.Context, p Pool, l ipam.BlockOnNode, r d
 	if m.claims.overlapsSync(l.CIDR) {
 		return errBeingClaimed
 	}
-	want := m.spec(p, l.CIDR, l.Owner)
-	want.InUse, want.MAC = l.InUse > 0, l.MAC
-	if l.InUse == 0 && l.Owner == "" {
-		want.Owner = r.Owner // keep the owner, so that it gets the same address after a reboot
-	}
+	want := m.wanted(p, l, r, recovering)
 	switch decide(l, r, want, surplus, recovering) {
 	case stepClaim:
-		switch {
-		case r.Node != m.Node:
-		case r.Ledger != want.Ledger:
+		if r.Node == m.Node && r.Ledger != want.Ledger {
 			m.adoptedAt = m.Now()
-		case !l.Claimed && l.InUse == 0: // the response to the claim of this node was lost
-			if another, err := m.hasAnotherBlock(ctx, p, r); err != nil {
-				return err
-			} else if another {
-				return m.Datastore.DeleteBlock(ctx, r)
-			}
 		}
 		err := m.claimBlock(ctx, l, r, want)
 		if !errors.Is(err, datastore.ErrForbidden) || r.Node == "" || r.Node == m.Node {
@@ -484,7 +467,7 @@ func (m *Manager) reconcile(ctx context.Context, p Pool, l ipam.BlockOnNode, r d
 		if !mayRelease {
 			return nil
 		}
-		return m.release(ctx, p, l, r)
+		return m.release(ctx, p, l, r, want)
 	case stepRemove:
 		if ok, err := m.Ledger.StopAllocating(ctx, p.UID, l.CIDR); err != nil || !ok {
 			return err
@@ -533,35 +516,43 @@ func (m *Manager) claimBlock(ctx context.Context, l ipam.BlockOnNode, read datas
 	if err != nil {
 		return err
 	}
-	if l.Claimed {
+	if !l.Claimed {
+		m.Notify(Claimed, r.BlockSpec)
+	}
+	switch {
+	case !r.Reservation.IsZero() || !l.Reservation.IsZero():
+		return m.Ledger.AddReserved(ctx, r.Pool, r.CIDR, r.Revision, r.Owner, r.Reservation)
+	case l.Claimed:
 		return m.Ledger.AddBlock(ctx, r.Pool, r.CIDR, r.Revision, "")
 	}
-	m.Notify(Claimed, r.BlockSpec)
 	return m.Ledger.AddBlock(ctx, r.Pool, r.CIDR, r.Revision, r.Owner)
 }
 
-// release releases a block, unless a container has allocated an address from it since.
-func (m *Manager) release(ctx context.Context, p Pool, l ipam.BlockOnNode, r datastore.Block) error {
+// release releases a block, unless a container has allocated an address from it since. want has its reservation.
+func (m *Manager) release(ctx context.Context, p Pool, l ipam.BlockOnNode, r datastore.Block, want datastore.BlockSpec) error {
+	if !l.Reservation.IsZero() && !l.Releasing {
+		// While the datastore is away, the ledger keeps the address for a restart of the owner on this node.
+		if _, err := m.read(ctx, p, r.CIDR); err != nil {
+			return err
+		}
+	}
 	if l.Claimed {
 		if ok, err := m.Ledger.StopAllocating(ctx, p.UID, r.CIDR); err != nil || !ok {
 			return err
 		}
 	}
-	owner := l.Owner
-	if !l.Claimed {
-		owner = r.Owner
-	}
-	if err := deleteOrReserve(ctx, m.Datastore, p.Pool, r, owner, m.Now()); err != nil {
+	r.Owner, r.Reservation = want.Owner, want.Reservation
+	if err := deleteOrReserve(ctx, m.Datastore, r, m.Now()); err != nil {
 		return err
 	}
 	m.Notify(Released, r.BlockSpec)
 	return m.Ledger.RemoveBlock(ctx, p.UID, r.CIDR)
 }
 
-// deleteOrReserve deletes the record of a block or, in a sticky pool, reserves the block for its last owner.
-func deleteOrReserve(ctx context.Context, d Datastore, p ipam.Pool, r datastore.Block, owner string, now time.Time) (err error) {
-	if p.IsSticky(owner) {
-		r.BlockSpec = datastore.BlockSpec{Pool: r.Pool, PoolName: r.PoolName, CIDR: r.CIDR, Owner: owner, ReservedAt: now}
+// deleteOrReserve deletes the record of a block or, if it has a reservation, leaves only that.
+func deleteOrReserve(ctx context.Context, d Datastore, r datastore.Block, now time.Time) (err error) {
+	if !r.Reservation.IsZero() && !r.Deleting {
+		r.BlockSpec = datastore.BlockSpec{Pool: r.Pool, PoolName: r.PoolName, CIDR: r.CIDR, Owner: r.Owner, Reservation: r.Reservation, ReservedAt: now}
 		_, err = d.UpdateBlock(ctx, r)
 	} else {
 		err = d.DeleteBlock(ctx, r)

@@ -28,16 +28,16 @@ func TestSimulation(t *testing.T) {
 		{"IPv6", "", []string{"fd00::/124"}},
 		{"dual stack", "", []string{"10.5.0.0/28", "fd00::/64"}},
 		{"blocks of four", "blockSize: {ipv4: 30, ipv6: 126}", []string{"10.5.0.0/28", "fd00::/123"}},
-		{"sticky, preferred", "sticky: Preferred", []string{"10.5.0.0/28"}},
-		{"sticky, required", "sticky: Required", []string{"10.5.0.0/28", "fd00::/124"}},
+		{"sticky", "sticky: true", []string{"10.5.0.0/28", "fd00::/124"}},
 		{"quota", "quota: {total: 12}", []string{"10.5.0.0/24"}},
 		{"quota, dual stack", "quota: {total: 24}", []string{"10.5.0.0/24", "fd00::/64"}},
-		{"quota, sticky", "quota: {total: 12}, sticky: Preferred", []string{"10.5.0.0/24"}},
+		{"quota, sticky", "quota: {total: 12}, sticky: true", []string{"10.5.0.0/24"}},
 		{"routed", "mode: Routed, blockSize: {ipv4: 29, ipv6: 125}", []string{"10.5.0.0/26", "fd00::/64"}},
 	} {
 		t.Run(pool.name, func(t *testing.T) {
 			for seed := range uint64(20) {
-				s := &simulation{cluster: newCluster(t, 3, pool.spec, pool.subnets...), random: rand.New(rand.NewPCG(seed, 0)), running: make(map[int]*testNode)}
+				s := &simulation{cluster: newCluster(t, 3, pool.spec, pool.subnets...), random: rand.New(rand.NewPCG(seed, 0)), running: make(map[int]*testNode),
+					had: make(map[string][]netip.Addr)}
 				if seed%2 == 1 {
 					s.useHints(func() bool { return !s.fills && s.random.IntN(2) == 0 })
 				}
@@ -53,9 +53,10 @@ func TestSimulation(t *testing.T) {
 type simulation struct {
 	*cluster
 	random  *rand.Rand
-	last    int               // container
-	running map[int]*testNode // containers
-	fills   bool              // the faults are over
+	last    int                     // container
+	running map[int]*testNode       // containers
+	had     map[string][]netip.Addr // by owner
+	fills   bool                    // the faults are over
 }
 
 func (s *simulation) run(steps int) {
@@ -82,8 +83,12 @@ func (s *simulation) step() {
 	switch s.random.IntN(12) {
 	case 0, 1, 2, 3:
 		s.last++
-		if a, _ := n.add(s.last, fmt.Sprint("default/web-", s.last%20)); a != nil {
-			s.running[s.last] = n
+		owner := fmt.Sprint("default/web-", s.last%20)
+		if a, _ := n.add(s.last, owner); a != nil {
+			if had := s.had[owner]; s.pool.Sticky && had != nil && !slices.Equal(had, a) {
+				s.Errorf("%s has %v, and had %v", owner, a, had)
+			}
+			s.running[s.last], s.had[owner] = n, a
 		}
 	case 4, 5, 6:
 		if all := slices.Sorted(maps.Keys(s.running)); len(all) > 0 {
@@ -132,14 +137,15 @@ func (s *simulation) check() {
 	}
 }
 
-// fill attaches containers to any node until all addresses are in use. Reservations for
-// earlier containers have expired by then.
+// fill attaches containers to any node until all addresses are in use. The owners of
+// earlier containers are gone by then.
 func (s *simulation) fill() {
 	for range 3 {
 		s.sync()
 		s.now = s.now.Add(time.Minute)
 	}
 	s.now = s.now.Add(25 * time.Hour)
+	s.endReservations(func(string) bool { return false })
 	var full *ClusterExhaustedError
 	for {
 		n := s.nodes[s.random.IntN(len(s.nodes))]

@@ -13,7 +13,7 @@ import (
 
 const (
 	// maxIdleTime is how long a node keeps an unused surplus block in two cases: the pool is routed; or the node has just rebooted and
-	// the block has an owner, other than a pod in a sticky pool. A node that has not used a flat pool for this long keeps no spares of
+	// the block has an owner, for which it is not reserved. A node that has not used a flat pool for this long keeps no spares of
 	// it.
 	maxIdleTime = 10 * time.Minute
 	// minClaimTime is how long a node waits at least before it releases a newly claimed block as surplus, so that the waiting ADD can use
@@ -61,11 +61,6 @@ func (p Pool) spares(u ipam.Usage, ledgerBlocks []ipam.BlockOnNode) []int {
 		}
 	}
 	return spares
-}
-
-// inSameSet reports whether two blocks belong to the same range set.
-func (p Pool) inSameSet(a, b netip.Prefix) bool {
-	return slices.ContainsFunc(p.RangeSets, func(s ipam.RangeSet) bool { return s.CountIn(a) > 0 && s.CountIn(b) > 0 })
 }
 
 // WantedSpares returns how many free addresses per range set this node keeps. In a flat pool the number starts at one,
@@ -160,7 +155,7 @@ func (m *Manager) findSurplus(p Pool, u ipam.Usage, ledgerBlocks []ipam.BlockOnN
 			if !p.Routed { // as in Pool.spares
 				size -= l.Cooldown
 			}
-			if spares[set]-size < want && !p.IsSticky(l.Owner) {
+			if spares[set]-size < want && l.Reservation.IsZero() {
 				continue
 			}
 		}
@@ -181,9 +176,9 @@ func (m *Manager) idleTime(p Pool, l ipam.BlockOnNode, r datastore.Block) time.D
 	switch {
 	case len(p.RangeSets) == 0:
 		return 0 // the pool was deleted, or has no range for this node
-	case p.IsSticky(l.Owner) && r.InUse:
-		return 0 // the record still says InUse, so the address was released just now; the pod may start on another node next
-	case p.IsSticky(l.Owner):
+	case !l.Reservation.IsZero() && (r.InUse || l.Reservation.Used && !r.Reservation.Used):
+		return 0 // the address was released just now; the owner may start on another node next
+	case !l.Reservation.IsZero():
 		return minClaimTime
 	case p.Routed, r.Owner != "" && !elapsed(m.Now(), m.adoptedAt, maxIdleTime):
 		return maxIdleTime

@@ -20,16 +20,29 @@ type world struct {
 	second operation // of the first host, if a node may run two operations concurrently
 	late   [2]call   // writes in flight, which may arrive at any time or never
 	faults int8
+	// promised is the owner that has had the address, for as long as it exists.
+	promised int8
 }
 
 type record struct {
-	rev    int8
-	node   int8 // 1 or 2; 0 for a reserved one
-	ledger int8
-	owner  int8
-	old    bool // reserved for longer than stickyFor
-	marked bool // its node was removed
+	rev      int8
+	node     int8 // 1 or 2; 0 for a reserved one
+	ledger   int8
+	owner    int8
+	reserved reserved
+	marked   bool // its node was removed
 }
+
+// reserved is the state of a reservation.
+type reserved int8
+
+const (
+	notReserved reserved = iota
+	reservedNew
+	reservedUsed
+)
+
+var reservations = []ipam.Reservation{{}, {Kind: ipam.OwnerStatefulSet, Interface: "eth0"}, {Kind: ipam.OwnerStatefulSet, Interface: "eth0", Used: true}}
 
 type phase int8 // of a restored datastore
 const (
@@ -54,6 +67,7 @@ type ledgerBlock struct {
 	claimed, releasing bool
 	rev                int8
 	owner              int8 // last user of the address, or the owner that it is reserved for
+	reserved           reserved
 }
 
 // memory is the state of a Manager between two calls.
@@ -94,6 +108,7 @@ const (
 	claimNamed
 	removeOther
 	recoverAll
+	endReservations
 )
 
 type call struct {
@@ -115,6 +130,7 @@ const (
 	deleteBlock
 	// The effect of the following calls is only visible to the node itself.
 	addBlock
+	addReserved
 	stopAllocating
 	removeBlock
 	setBlocks
@@ -173,7 +189,7 @@ var (
 func newRunner(r *rules) *runner {
 	x := &runner{rules: r}
 	a := testCIDR.Addr()
-	pools := map[string]Pool{testPool: {ClusterFree: 8, Nodes: 1, Pool: ipam.Pool{Name: "p", UID: testPool, BlockSize: 32, Sticky: r.sticky, StickyFor: time.Hour,
+	pools := map[string]Pool{testPool: {ClusterFree: 8, Nodes: 1, Pool: ipam.Pool{Name: "p", UID: testPool, BlockSize: 32, Sticky: r.sticky,
 		RangeSets: []ipam.RangeSet{{{Subnet: netip.MustParsePrefix("10.0.0.0/24"), Interval: ipam.Interval{First: a, Last: a}}}}}}}
 	c := Config{Ledger: x, Datastore: store{x}, Node: "set for each run", Pools: func() map[string]Pool { return pools }, Now: func() time.Time { return testTime }}
 	if r.file {
@@ -197,6 +213,7 @@ func newRunner(r *rules) *runner {
 	m.random = func(uint64) uint64 { return 0 }
 	x.l = NewLeader(store{x}, func() map[string]ipam.Pool { return map[string]ipam.Pool{testPool: pools[testPool].Pool} })
 	x.l.Now = c.Now
+	x.l.OrdinalExists = func(context.Context, string) (bool, error) { return false, nil } // see explorer.start
 	x.m = m
 	return x
 }
@@ -233,11 +250,14 @@ func (x *runner) run(w *world, me int) {
 	case syncIdle, syncBusy:
 		m.Sync(ctx, testPool)
 	case claimAny:
-		m.Claim(ctx, Request{Pool: testPool, Owner: owners[h.op.owner]})
+		m.Claim(ctx, Request{Pool: testPool, Owner: owners[h.op.owner], Reservation: reservations[min(h.op.owner, 1)]})
 	case claimNamed:
-		m.Claim(ctx, Request{Pool: testPool, Owner: owners[h.op.owner], Addresses: []netip.Addr{testCIDR.Addr()}})
+		m.Claim(ctx, Request{Pool: testPool, Owner: owners[h.op.owner], Reservation: reservations[min(h.op.owner, 1)], Addresses: []netip.Addr{testCIDR.Addr()}})
 	case removeOther:
 		x.l.RemoveNode(ctx, other, x.knownOff)
+	case endReservations:
+		records, _ := m.list(ctx, datastore.Selector{})
+		x.l.EndReservations(ctx, records, 1)
 	case recoverAll:
 		m.Recover(ctx)
 	}
@@ -258,6 +278,9 @@ func (x *runner) do(c call) answer {
 	op := &x.w.hosts[x.me].op
 	if c.kind == readLedger && x.read {
 		return x.seen // nothing can happen between two reads
+	}
+	if int(x.at) == len(op.answers) {
+		return answer{code: unknown} // the ADD has timed out
 	}
 	if x.at == op.n {
 		if c.kind != readLedger {
@@ -312,7 +335,7 @@ func (x *runner) PoolOnNode(context.Context, string) (ipam.PoolOnNode, error) {
 		return out, nil
 	}
 	l := ipam.BlockOnNode{CIDR: testCIDR, Claimed: a.block.claimed, Releasing: a.block.releasing, Revision: int64(a.block.rev), Owner: owners[a.block.owner]}
-	if a.live != 0 {
+	if l.Reservation = reservations[a.block.reserved]; a.live != 0 {
 		l.InUse, l.Owner = 1, owners[a.live-1]
 	}
 	out.Blocks = []ipam.BlockOnNode{l}
@@ -321,6 +344,11 @@ func (x *runner) PoolOnNode(context.Context, string) (ipam.PoolOnNode, error) {
 
 func (x *runner) AddBlock(_ context.Context, _ string, _ netip.Prefix, rev int64, owner string) error {
 	x.do(call{kind: addBlock, record: record{rev: int8(rev), owner: index(owners, owner)}})
+	return nil
+}
+
+func (x *runner) AddReserved(_ context.Context, _ string, _ netip.Prefix, rev int64, owner string, r ipam.Reservation) error {
+	x.do(call{kind: addReserved, record: record{rev: int8(rev), owner: index(owners, owner), reserved: reserved(index(reservations, r))}})
 	return nil
 }
 
@@ -386,7 +414,7 @@ func index[T comparable](list []T, v T) int8 {
 
 func pack(b datastore.Block) record {
 	return record{rev: int8(b.Revision), node: index(testNodes, b.Node), ledger: index(ledgers, b.Ledger), owner: index(owners, b.Owner),
-		old: !b.ReservedAt.IsZero() && b.ReservedAt != testTime, marked: !b.ReleaseRequestedAt.IsZero()}
+		reserved: reserved(index(reservations, b.Reservation)), marked: !b.ReleaseRequestedAt.IsZero()}
 }
 
 func (r record) unpack() datastore.Block {
@@ -394,12 +422,9 @@ func (r record) unpack() datastore.Block {
 		return datastore.Block{}
 	}
 	b := datastore.Block{Meta: datastore.Meta{Revision: int64(r.rev)}, BlockSpec: datastore.BlockSpec{Pool: testPool, PoolName: "p", CIDR: testCIDR,
-		Node: testNodes[r.node], Ledger: ledgers[r.ledger], Owner: owners[r.owner]}}
+		Node: testNodes[r.node], Ledger: ledgers[r.ledger], Owner: owners[r.owner], Reservation: reservations[r.reserved]}}
 	if r.node == 0 {
 		b.ReservedAt = testTime
-		if r.old {
-			b.ReservedAt = testTime.Add(-24 * time.Hour)
-		}
 	}
 	if r.marked {
 		b.ReleaseRequestedAt = testTime

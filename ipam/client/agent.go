@@ -46,9 +46,10 @@ type Request struct {
 	Claim *Claim `json:"claim,omitempty"`
 	// Count asks for Response.Count.
 	Count *Count `json:"count,omitempty"`
-	// ChoosePool asks for Response.Choice, and PodNetworks for Response.Networks.
+	// ChoosePool asks for Response.Choice, PodNetworks for Response.Networks, and OwnerKind for Response.OwnerKind.
 	ChoosePool  *Pod `json:"choosePool,omitempty"`
 	PodNetworks *Pod `json:"podNetworks,omitempty"`
+	OwnerKind   *Pod `json:"ownerKind,omitempty"`
 	// WaitNetwork is answered when the ledger says that the network is ready.
 	WaitNetwork *NetworkWait `json:"waitNetwork,omitempty"`
 	// WaitPolicies is the index of a guarded container's host end. It is answered when the container has its network policies.
@@ -70,8 +71,13 @@ type Claim struct {
 	Pool string `json:"pool"`
 	// Addresses that were explicitly requested.
 	Addresses []netip.Addr `json:"addresses,omitempty"`
-	// Owner of the container. The agent first claims the address that is reserved for it.
+	// Owner of the container.
 	Owner string `json:"owner,omitempty"`
+	// Reservation has Kind and Interface if the addresses are to be reserved for Owner.
+	Reservation ipam.Reservation `json:"reservation,omitzero"`
+	// Network and MACPrefix are what the MAC of a new reservation is derived from. Without MACPrefix it has none.
+	Network   string `json:"network,omitempty"`
+	MACPrefix string `json:"macPrefix,omitempty"`
 	// Fallback is that of ipam.AskAgentError.
 	Fallback bool `json:"fallback,omitempty"`
 }
@@ -97,7 +103,9 @@ type Response struct {
 	Choice   Choice       `json:"choice,omitzero"`
 	Networks []PodNetwork `json:"networks,omitempty"`
 	Count    int          `json:"count,omitempty"`
-	Error    string       `json:"error,omitempty"`
+	// OwnerKind is "" for a pod that reserves nothing.
+	OwnerKind ipam.OwnerKind `json:"ownerKind,omitempty"`
+	Error     string         `json:"error,omitempty"`
 	// Code is the CNI error code.
 	Code uint `json:"code,omitempty"`
 }

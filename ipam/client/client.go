@@ -32,7 +32,7 @@ func Host() *Client { return New(ipam.RunDir(), ipam.DataDir()) }
 
 // New returns a client of the ledger in runDir. dataDir has the audit log and the files that are kept over a reboot.
 func New(runDir, dataDir string) *Client {
-	return &Client{ledger.New(ledger.Options{RunDir: runDir, AuditLog: AuditLog(dataDir)}), runDir, dataDir}
+	return &Client{ledger.New(ledger.Options{RunDir: runDir, DataDir: dataDir, AuditLog: AuditLog(dataDir)}), runDir, dataDir}
 }
 
 // AuditLog returns the path of the audit log for a dataDir. For the default dataDir, it is in /var/log/underlay.
@@ -81,15 +81,8 @@ func (c *Client) allocateOrWait(ctx context.Context, req ipam.AllocateRequest) (
 	for {
 		a, err := c.allocate(ctx, req)
 		var earlier *ipam.OwnerAddressError
-		if !errors.As(err, &earlier) || ctx.Err() != nil {
+		if !errors.As(err, &earlier) || ctx.Err() != nil || time.Now().After(end) {
 			return a, err
-		}
-		if time.Now().After(end) {
-			if !earlier.Fallback {
-				return a, err
-			}
-			req.NewAddress = true
-			continue
 		}
 		if time.Since(collected) >= collectInterval {
 			if _, err := c.CollectLeaks(ctx, cmp.Or(req.ClusterPool, req.Pool.Name)); err != nil {
@@ -107,6 +100,7 @@ func (c *Client) allocate(ctx context.Context, req ipam.AllocateRequest) (ipam.A
 	claiming, cancel := context.WithTimeout(ctx, claimTimeout)
 	defer cancel()
 	var countErr error
+	var kind ipam.OwnerKind
 	for {
 		a, err := c.Ledger.Allocate(ctx, req)
 		if errors.Is(err, ipam.ErrNotCounted) {
@@ -120,6 +114,15 @@ func (c *Client) allocate(ctx context.Context, req ipam.AllocateRequest) (ipam.A
 		if !errors.As(err, &why) || req.AgentAsked && claiming.Err() != nil {
 			return a, err
 		}
+		if why.Reserve && kind == "" {
+			if kind, err = c.ownerKind(claiming, req); err != nil {
+				return a, fmt.Errorf("%w; %w", err, why)
+			}
+			if kind == "" {
+				req.Name = ""
+				continue
+			}
+		}
 		if req.AgentAsked {
 			time.Sleep(retryInterval)
 		}
@@ -131,7 +134,7 @@ func (c *Client) allocate(ctx context.Context, req ipam.AllocateRequest) (ipam.A
 				}
 			}
 		}
-		claimErr := c.claimFor(claiming, req, why)
+		claimErr := c.claimFor(claiming, req, why, kind)
 		var refused *AgentError
 		switch {
 		case claimErr == nil && countErr != nil: // the agent is back
@@ -156,14 +159,28 @@ func (c *Client) usedElsewhere(ctx context.Context, req ipam.AllocateRequest) (*
 	return &r.Count, err
 }
 
+// ownerKind returns the kind of the owner that has the name of a request; "" if it reserves nothing. Only the agent knows that of a pod.
+func (c *Client) ownerKind(ctx context.Context, req ipam.AllocateRequest) (ipam.OwnerKind, error) {
+	if !ipam.IsPod(req.Name) {
+		return ipam.OwnerName, nil
+	}
+	r, err := c.request(ctx, Request{OwnerKind: &Pod{Name: req.Name, UID: req.PodUID}})
+	return r.OwnerKind, err
+}
+
 // claimFor asks the agent to claim a block. It waits only a short time for an unavailable agent if the node has an address.
-func (c *Client) claimFor(ctx context.Context, req ipam.AllocateRequest, why *ipam.AskAgentError) error {
+func (c *Client) claimFor(ctx context.Context, req ipam.AllocateRequest, why *ipam.AskAgentError, kind ipam.OwnerKind) error {
 	if why.Fallback {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, fallbackTimeout)
 		defer cancel()
 	}
-	return c.claim(ctx, Claim{Pool: why.Pool, Addresses: req.Addresses, Owner: req.Owner, Fallback: why.Fallback})
+	q := Claim{Pool: why.Pool, Addresses: req.Addresses, Owner: req.Owner, Fallback: why.Fallback}
+	if why.Reserve {
+		q.Owner, q.Reservation = req.Name, ipam.Reservation{Kind: kind, Interface: req.Attachment.IfName}
+		q.Network, q.MACPrefix = req.Attachment.Network, req.MACPrefix
+	}
+	return c.claim(ctx, q)
 }
 
 // Release releases the addresses of an attachment. Before that, unlink deletes the links of its record, because no other container may

@@ -198,9 +198,7 @@ func TestHostAddress(t *testing.T) {
 	}
 }
 
-// TestAgentAway: without an agent, a node allocates the addresses that it has. With
-// preferred stickiness, a new address is used although the owner's previous one may be on
-// another node.
+// TestAgentAway: without an agent, a node allocates the addresses that it has, but reserves none.
 func TestAgentAway(t *testing.T) {
 	t.Parallel()
 	c := newClient(t)
@@ -211,10 +209,16 @@ func TestAgentAway(t *testing.T) {
 	if !errors.As(err, &coded) || coded.CNICode() != ipam.CodeTryAgainLater || !strings.Contains(err.Error(), "0 are in blocks of this node") || !strings.HasPrefix(err.Error(), "no agent answers on this node") {
 		t.Errorf("no spare: %v", err)
 	}
-	must(t, c.SetPools(t.Context(), []ipam.Pool{red(t, `,"sticky":"preferred"`)}))
+	must(t, c.SetPools(t.Context(), []ipam.Pool{red(t, `,"sticky":true`)}))
 	addBlock(t, c, "10.9.0.4/32", "")
 	req := request("a")
-	req.Owner = "ns/a"
+	req.Owner, req.Name = "ns/a", "ns/a"
+	short, cancel = context.WithTimeout(t.Context(), 50*time.Millisecond)
+	defer cancel()
+	if _, err := c.Allocate(short, req); !errors.As(err, &coded) || coded.CNICode() != ipam.CodeTryAgainLater {
+		t.Errorf("a pod whose address may be on another node: %v", err)
+	}
+	req.Name = ""
 	if a, err := c.Allocate(t.Context(), req); err != nil || a.Addresses[0].Prefix.String() != "10.9.0.4/28" {
 		t.Errorf("%+v, %v", a, err)
 	}
@@ -290,29 +294,28 @@ func TestLeaks(t *testing.T) {
 }
 
 // TestEarlierContainer: the pod of a sticky pool that starts again before its old container has ended gets its address as soon as
-// that has released it, or after its namespace was missing for 30 seconds. Else it gets another one, if the pool permits.
+// that has released it, or after its namespace was missing for 30 seconds. It never gets another one.
 func TestEarlierContainer(t *testing.T) {
 	t.Parallel()
 	testutil.RequireRoot(t)
 	for _, tt := range []struct {
-		name, sticky string
-		old          ipam.Netns
-		del          time.Duration // after which the old container is released; 0 for never
-		want         string
-		after        time.Duration
+		name  string
+		old   ipam.Netns
+		del   time.Duration // after which the old container is released; 0 for never
+		want  string
+		after time.Duration
 	}{
-		{"released", "preferred", ipam.Netns{}, 3 * time.Second, "10.9.0.1/28", 3 * time.Second},
-		{"namespace gone", "required", ipam.Netns{Path: "/run/netns/gone", Dev: 1, Inode: 1}, 0, "10.9.0.1/28", 30 * time.Second},
-		{"stays", "preferred", ipam.Netns{}, 0, "10.9.0.2/28", earlierTimeout},
-		{"stays, required", "required", ipam.Netns{}, 0, "", earlierTimeout},
+		{"released", ipam.Netns{}, 3 * time.Second, "10.9.0.1/28", 3 * time.Second},
+		{"namespace gone", ipam.Netns{Path: "/run/netns/gone", Dev: 1, Inode: 1}, 0, "10.9.0.1/28", 30 * time.Second},
+		{"stays", ipam.Netns{}, 0, "", earlierTimeout},
 	} {
 		dir := t.TempDir()
 		synctest.Test(t, func(t *testing.T) {
 			c := New(filepath.Join(dir, "run"), dir)
 			c.Ledger = ledger.New(ledger.Options{RunDir: c.runDir, AuditLog: AuditLog(c.dataDir), Discover: func() ([]ipam.DiscoveredAttachment, error) { return nil, nil }})
 			req := request("old")
-			req.Pool, req.ClusterPool, req.Owner, req.Netns = red(t, `,"sticky":"`+tt.sticky+`"`), "", "ns/db-0", tt.old
-			req.Pool.UID = ""
+			req.Pool, req.ClusterPool, req.Owner, req.Netns = red(t, `,"sticky":true`), "", "ns/db-0", tt.old
+			req.Pool.UID, req.Name = "", req.Owner
 			_, err := c.Allocate(t.Context(), req)
 			must(t, err)
 			if tt.del > 0 {

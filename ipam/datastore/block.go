@@ -45,7 +45,9 @@ type BlockSpec struct {
 	InUse bool `json:"inUse,omitempty"`
 	// MAC of the container's interface, only for a block of one address, if the ledger knows it.
 	MAC string `json:"mac,omitempty"`
-	// ReservedAt is when a block without a Node was reserved for Owner.
+	// Reservation for Owner. A block without a Node has one.
+	Reservation ipam.Reservation `json:"reservation,omitzero"`
+	// ReservedAt is when the last Node has released the block; zero while it has one.
 	ReservedAt time.Time `json:"reservedAt,omitzero"`
 	// ReleaseRequestedAt is when another agent asked the node to release the block: the node was removed, or does not use
 	// the address. A node that uses the block clears the field. If a removed node does not, the block is released after ten
@@ -66,10 +68,14 @@ func BlockName(pool string, cidr netip.Prefix) string {
 
 var blocks = converter[Block]{BlockKind,
 	func(b Block) Object {
+		var reservation *v1alpha1.Reservation
+		if r := b.Reservation; !r.IsZero() {
+			reservation = &v1alpha1.Reservation{Kind: string(r.Kind), Interface: r.Interface, MAC: v1alpha1.MAC(r.MAC), Used: r.Used}
+		}
 		return Object{Kind: BlockKind, Meta: b.Meta, Labels: map[string]string{v1alpha1.PoolLabel: b.PoolName}, Spec: encode(v1alpha1.IPBlockSpec{
 			Pool: v1alpha1.Name(b.PoolName), PoolUID: b.Pool, CIDR: v1alpha1.CIDR(b.CIDR.String()), Node: string(b.Node), Ledger: b.Ledger,
 			Owner: b.Owner, Namespace: ipam.NamespaceOf(b.Owner), InUse: b.InUse, MAC: v1alpha1.MAC(b.MAC),
-			ReservedAt: microTime(b.ReservedAt), ReleaseRequestedAt: microTime(b.ReleaseRequestedAt),
+			Reservation: reservation, ReservedAt: microTime(b.ReservedAt), ReleaseRequestedAt: microTime(b.ReleaseRequestedAt),
 		})}
 	},
 	func(o Object) (Block, error) {
@@ -85,6 +91,9 @@ var blocks = converter[Block]{BlockKind,
 			Pool: s.PoolUID, PoolName: string(s.Pool), CIDR: cidr, Node: NodeID(s.Node), Ledger: s.Ledger,
 			Owner: s.Owner, InUse: s.InUse, MAC: string(s.MAC), ReservedAt: timeOf(s.ReservedAt), ReleaseRequestedAt: timeOf(s.ReleaseRequestedAt),
 		}}
+		if r := s.Reservation; r != nil {
+			b.Reservation = ipam.Reservation{Kind: ipam.OwnerKind(r.Kind), Interface: r.Interface, MAC: string(r.MAC), Used: r.Used}
+		}
 		return b, b.check()
 	},
 }
@@ -113,8 +122,10 @@ func (b Block) check() error {
 		return ipam.FieldErrorf("spec.poolUID", "is missing")
 	case b.CIDR.Masked() != b.CIDR || b.CIDR.Addr().Is4In6():
 		return ipam.FieldErrorf("spec.cidr", "%q is not an aligned prefix", b.CIDR)
-	case b.Node == "" && b.Owner == "":
-		return ipam.FieldErrorf("spec.node", "is missing, and so is the owner that the block is reserved for")
+	case b.Node == "" && b.Reservation.IsZero():
+		return ipam.FieldErrorf("spec.node", "is missing, and the block is not reserved")
+	case b.Owner == "" && !b.Reservation.IsZero():
+		return ipam.FieldErrorf("spec.owner", "is missing, and needed by the reservation")
 	case b.Owner != "" && !single:
 		return ipam.FieldErrorf("spec.owner", "is only allowed for a block of one address, not for %s", b.CIDR)
 	case b.MAC != "" && !single:
@@ -123,6 +134,9 @@ func (b Block) check() error {
 		return ipam.FieldErrorf("spec.mac", "%q is not a MAC address", b.MAC)
 	case b.Name != name:
 		return ipam.FieldErrorf("metadata.name", "must be %q", name)
+	case b.Reservation.MAC != "":
+		_, err := ipam.ParseMAC("spec.reservation.mac", b.Reservation.MAC)
+		return err
 	}
 	return nil
 }

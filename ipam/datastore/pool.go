@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
-	"strings"
 	"time"
 
 	"go4.org/netipx"
@@ -34,8 +33,28 @@ var pools = converter[Pool]{PoolKind,
 			return p, err
 		}
 		_, err := p.IPAM()
-		return p, cmp.Or(err, checkSelector("spec.namespaceSelector", p.Spec.NamespaceSelector))
+		_, requestErr := p.MayRequest(netip.Addr{}, nil)
+		return p, cmp.Or(err, requestErr, checkSelector("spec.namespaceSelector", p.Spec.NamespaceSelector))
 	},
+}
+
+// MayRequest reports whether spec.requestable lets the pods of a namespace with these labels request an address. Errors are
+// *ipam.FieldError about any of its items.
+func (p Pool) MayRequest(a netip.Addr, namespace map[string]string) (may bool, err error) {
+	for i, r := range p.Spec.Requestable {
+		path := fmt.Sprintf("spec.requestable[%d]", i)
+		if err := checkSelector(path+".namespaceSelector", &r.NamespaceSelector); err != nil {
+			return false, err
+		}
+		for j, text := range r.Addresses {
+			interval, err := ipam.LoadInterval(fmt.Sprintf("%s.addresses[%d]", path, j), text)
+			if err != nil {
+				return false, err
+			}
+			may = may || interval.Contains(a) && Selects(&r.NamespaceSelector, namespace)
+		}
+	}
+	return may, nil
 }
 
 // IsRouted reports whether each node holds whole blocks, to which the other nodes have routes.
@@ -71,7 +90,7 @@ func (p Pool) IPAM() (ipam.Pool, error) {
 	}
 	out.NamespaceQuota = int(s.Quota.PerNamespace)
 	out.BlockSize, out.BlockSizeIPv6 = cmp.Or(int(s.BlockSize.IPv4), out.BlockSize), cmp.Or(int(s.BlockSize.IPv6), out.BlockSizeIPv6)
-	err := out.LoadReuse("spec.", strings.ToLower(string(s.Sticky)), string(s.StickyFor), string(s.Cooldown), string(s.Quarantine))
+	err := out.LoadReuse("spec.", s.Sticky, string(s.StickyFor), string(s.Cooldown), string(s.Quarantine))
 	if err != nil {
 		return out, err
 	}

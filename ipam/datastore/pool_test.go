@@ -15,7 +15,7 @@ import (
 func TestPoolIPAM(t *testing.T) {
 	t.Parallel()
 	flat := datastoretest.Pool("lan", `ipv4: {ranges: [{subnet: 192.0.2.0/24}]}, ipv6: {ranges: [{subnet: "2001:db8::/64"}]},
-		routes: [{dst: 0.0.0.0/0}], sticky: Required, stickyFor: 1h, cooldown: 1s`)
+		routes: [{dst: 0.0.0.0/0}], sticky: true, stickyFor: 1h, cooldown: 1s`)
 	flat.UID = "u"
 	got, err := flat.IPAM()
 	if err != nil {
@@ -27,7 +27,7 @@ func TestPoolIPAM(t *testing.T) {
 	got.RangeSets = nil
 	want := ipam.Pool{
 		Name: "lan", UID: "u", BlockSize: 32, BlockSizeIPv6: 128, Routes: []ipam.Route{{Dst: netip.MustParsePrefix("0.0.0.0/0")}},
-		Sticky: ipam.StickyRequired, StickyFor: time.Hour, Cooldown: time.Second, Quarantine: 10 * time.Minute,
+		Sticky: true, StickyFor: time.Hour, Cooldown: time.Second, Quarantine: 10 * time.Minute,
 	}
 	if diff := cmp.Diff(want, got, cmp.Comparer(func(a, b netip.Prefix) bool { return a == b }), cmp.Comparer(func(a, b netip.Addr) bool { return a == b })); diff != "" {
 		t.Errorf("flat (-want +got)\n%s", diff)

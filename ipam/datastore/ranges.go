@@ -5,6 +5,8 @@ import (
 	"net/netip"
 	"slices"
 
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+
 	"github.com/underlay-cni/underlay/ipam"
 )
 
@@ -64,6 +66,9 @@ func (p Pool) OnNode(labels map[string]string, onLink []netip.Prefix) (ipam.Pool
 			if takes {
 				own, vlans = append(own, r), append(vlans, int(spec.VLAN))
 			} else {
+				if spec.NodeSelector != nil {
+					r.Nodes = metav1.FormatLabelSelector(spec.NodeSelector)
+				}
 				out.OtherRanges = append(out.OtherRanges, r)
 			}
 		}

@@ -2,6 +2,7 @@ package ledger
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -9,7 +10,6 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"time"
 
 	"github.com/underlay-cni/underlay/ipam"
 )
@@ -18,7 +18,7 @@ import (
 // range sets gives no address.
 //
 // An attachment that has addresses keeps them if they satisfy the request. Otherwise it gets for each range set, in
-// this order: the requested address, the last address of its owner, the next free address, or the address whose
+// this order: the requested address, the one that is reserved for it, the last address of its owner, the next free address, or the address whose
 // cooldown ends first.
 //
 // Errors are *ipam.FieldError for an invalid request, *ipam.AddressInUseError for a requested address, *ipam.OwnerAddressError in a sticky
@@ -49,7 +49,7 @@ func validate(req ipam.AllocateRequest) error {
 	if s := req.Shared.Segment; s.VNI < 0 || s.VNI > ipam.MaxVNI || s.Port < 0 || s.Port >= 1<<16 || s.VNI == 0 && (s.Port != 0 || req.Shared.KeepsSegment) {
 		return ipam.FieldErrorf("vni", "%d with port %d is not a VXLAN segment", s.VNI, s.Port)
 	}
-	return validateNames([][2]string{{"name", req.Pool.Name}, {"ipam.pool", req.ClusterPool}, {"owner", req.Owner},
+	return validateNames([][2]string{{"name", req.Pool.Name}, {"ipam.pool", req.ClusterPool}, {"owner", req.Owner}, {"owner", req.Name},
 		{"master", req.Shared.Parent}, {"network", req.Shared.NetworkObject}})
 }
 
@@ -88,6 +88,10 @@ func (t *tx) allocate(req ipam.AllocateRequest) (out ipam.Allocation, err error)
 			return out, err
 		}
 	}
+	if !req.Pool.Sticky {
+		req.Name = ""
+	}
+	req.Owner = cmp.Or(req.Name, req.Owner) // from here on, a request with a Name reserves its addresses
 	old, found, err := t.attachment(req.Attachment)
 	if err != nil {
 		return out, err
@@ -206,9 +210,13 @@ func (t *tx) store(out *ipam.Allocation, req ipam.AllocateRequest, choices []cho
 		if next.MAC, err = req.MACFor(choices[0].addr); err != nil {
 			return err
 		}
+		if r := choices[0].record; isReservedFor(r, req) && req.MAC == "" && next.MAC != "" {
+			next.MAC = cmp.Or(r.Reservation.MAC, next.MAC)
+		}
 	}
 	for _, c := range choices {
 		next.Addresses, out.Addresses = append(next.Addresses, c.addr), append(out.Addresses, c.ipRange.Address(c.addr))
+		out.Returned = out.Returned || isReservedFor(c.record, req) && c.record.Reservation.Used
 		if req.Derived.PoolRoutes {
 			next.Derived.Gateways = append(next.Derived.Gateways, c.ipRange.Gateway)
 		}
@@ -228,13 +236,13 @@ func (t *tx) store(out *ipam.Allocation, req ipam.AllocateRequest, choices []cho
 		requested := slices.ContainsFunc(req.Addresses, func(a netip.Addr) bool { return normalize(a) == c.addr })
 		err := t.setAddress(c.record, ipam.AddressRecord{Pool: next.Pool, PoolUID: next.PoolUID, Tenant: next.Tenant,
 			Address: out.Addresses[i].Prefix, Gateway: out.Addresses[i].Gateway, State: ipam.Allocated, Attachment: next.Attachment,
-			Owner: next.Owner, MAC: next.MAC, Since: t.now, Requested: requested})
+			Owner: next.Owner, MAC: next.MAC, Since: t.now, Requested: requested, Reservation: reservationOf(c.record, req, next.MAC)})
 		if err != nil {
 			return err
 		}
 		if c.record.State != ipam.Allocated {
 			allocated = true
-			t.log(eventAllocated, next, c.addr, req.Pool, req.Pool.BlockOf(c.addr), requested)
+			t.log(eventAllocated, next, c.addr, requested)
 		}
 	}
 	var err error
@@ -246,6 +254,32 @@ func (t *tx) store(out *ipam.Allocation, req ipam.AllocateRequest, choices []cho
 		err = t.notePoolUse(next.PoolUID, true)
 	}
 	return errors.Join(err, t.setAttachment(old, next))
+}
+
+// isReservedFor reports whether an address is reserved for the interface of a request, or was until its time was over.
+func isReservedFor(r ipam.AddressRecord, req ipam.AllocateRequest) bool {
+	return req.Name != "" && r.Owner == req.Name && r.Reservation.Interface == req.Attachment.IfName
+}
+
+// isReservedForOther reports whether a reservation keeps the request from getting an address. In a pool that is no longer sticky,
+// all interfaces of the owner may have it.
+func (c *chooser) isReservedForOther(r ipam.AddressRecord) bool {
+	own := isReservedFor(r, c.req) || !c.req.Pool.Sticky && r.Owner == c.req.Owner
+	return !r.Reservation.IsZero() && !r.Expired(c.now) && !own
+}
+
+// reservationOf returns the reservation that an address has when it is allocated. old is its record before. Those of a cluster pool
+// are made by the agent.
+func reservationOf(old ipam.AddressRecord, req ipam.AllocateRequest, mac string) ipam.Reservation {
+	switch {
+	case isReservedFor(old, req):
+		return old.Reservation
+	case req.Name == "" || req.Pool.UID != "":
+		return ipam.Reservation{}
+	case req.MAC != "":
+		mac = "" // it is requested or inherited again
+	}
+	return ipam.Reservation{Kind: ipam.OwnerName, Interface: req.Attachment.IfName, MAC: mac}
 }
 
 // normalize returns an address without zone, and an IPv4-mapped address as IPv4.
@@ -313,15 +347,20 @@ func (c *chooser) chooseRequested(n int, a netip.Addr) error {
 	case r.State == "" || r.Expired(c.now):
 	case r.State != ipam.Cooldown:
 		return &ipam.AddressInUseError{Addr: a, Reason: r.Description()}
-	case r.Reserved && r.Owner != c.req.Owner:
-		return &ipam.AddressInUseError{Addr: a, Reason: fmt.Sprintf("reserved for %q until %s; to free it: underlayctl address release %s", r.Owner, r.Until.Format(time.RFC3339), a)}
+	case c.isReservedForOther(r):
+		return &ipam.AddressInUseError{Addr: a, Reason: ipam.ReservedReason(r.Owner, a)}
 	}
-	allowed, err := c.mayAllocate(c.req.Pool, a)
+	p := c.req.Pool
+	allowed, err := c.mayAllocate(p, a)
 	if err != nil {
 		return err
 	}
-	if !allowed {
-		return &ipam.AskAgentError{Pool: c.req.Pool.Name, Err: &ipam.AddressInUseError{Addr: a, Reason: "in no block of this node"}}
+	// The agent makes reservations, and knows whether the namespace of a pod may have an address outside of the ranges.
+	_, inRange := p.Find(a)
+	unreserved := c.req.Name != "" && !isReservedFor(r, c.req)
+	unchecked := !inRange && ipam.IsPod(c.req.Owner) && r.Owner != c.req.Owner && !c.req.AgentAsked
+	if !allowed || p.UID != "" && (unreserved || unchecked) {
+		return &ipam.AskAgentError{Pool: p.Name, Reserve: c.req.Name != "", Err: &ipam.AddressInUseError{Addr: a, Reason: "in no block of this node"}}
 	}
 	c.assign(i, a, ipRange, r)
 	return nil
@@ -332,8 +371,16 @@ func (c *chooser) chooseAny(i int) error {
 	if err := c.checkOwnerHasNoAddress(i); err != nil {
 		return err
 	}
-	if ok, err := c.chooseLastOfOwner(i); ok || err != nil {
+	p := c.req.Pool
+	ok, err := c.chooseLastOfOwner(i)
+	switch {
+	case err != nil:
 		return err
+	case p.UID != "" && c.req.Name != "" && !isReservedFor(c.out[i].record, c.req):
+		// The record of a block has the reservation before a container has the address: the node may lose its power at any time.
+		return c.noAddress(i, false, fmt.Errorf("pool %q: this node has no address that is reserved for %s", p.Name, c.req.Name))
+	case ok:
+		return nil
 	}
 	found, err := c.chooseNext(i)
 	if err == nil && !found {
@@ -345,39 +392,34 @@ func (c *chooser) chooseAny(i int) error {
 	if !found {
 		return c.noAddress(i, false, nil)
 	}
-	p := c.req.Pool
 	// Other machines may still send traffic for the last owner to an address in cooldown, so ask the agent for another address. If blocks
 	// have more than one address, use the address in cooldown rather than claim a whole block.
 	r, single := c.out[i].record, p.BlockOf(c.out[i].addr).IsSingleIP()
 	if p.UID != "" && single && !c.req.AgentAsked && r.State == ipam.Cooldown && !r.Expired(c.now) && r.Owner != "" {
 		return c.noAddress(i, true, fmt.Errorf("pool %q: the unused addresses of this node are in cooldown for other owners", p.Name))
 	}
-	// With "required" and blocks of one address, the owner may get only the address that the agent has put into this ledger for it.
-	// chooseLastOfOwner would have found that one. Any other would become a second address reserved for the owner, so ask the agent,
-	// again if necessary.
-	onlyKept := p.Sticky == ipam.StickyRequired && single
-	if p.UID != "" && p.IsSticky(c.req.Owner) && (!c.req.AgentAsked || onlyKept) {
-		// The agent is asked first: another node may have an address reserved for this owner. The error rolls the transaction back,
-		// so the chosen address stays free.
-		return c.noAddress(i, p.Sticky == ipam.StickyPreferred, fmt.Errorf("pool %q may have an address reserved for %q on another node", p.Name, c.req.Owner))
-	}
 	return nil
 }
 
-// checkOwnerHasNoAddress returns an error if the pool is sticky, and an earlier container of the owner has an address from range set i.
+// checkOwnerHasNoAddress returns an error if an earlier container of the owner still has the address of range set i that is reserved
+// for the interface.
 func (c *chooser) checkOwnerHasNoAddress(i int) error {
-	p, a, owner := c.req.Pool, c.req.Attachment, c.req.Owner
-	if !p.IsSticky(owner) || c.req.NewAddress {
+	p, a := c.req.Pool, c.req.Attachment
+	if c.req.Name == "" {
 		return nil
 	}
 	network := join(a.Network)
-	return scanRecords(c.tx, bucketAttachment, network, network, func(r ipam.AttachmentRecord) (bool, error) {
-		if r.Owner != owner || r.Tenant != p.Tenant || r.Attachment.IfName != a.IfName || r.Attachment.ContainerID == a.ContainerID {
+	return scanRecords(c.tx, bucketAttachment, network, network, func(earlier ipam.AttachmentRecord) (bool, error) {
+		if earlier.Owner != c.req.Name || earlier.Tenant != p.Tenant || earlier.Attachment.ContainerID == a.ContainerID {
 			return true, nil
 		}
-		for _, addr := range r.Addresses {
-			if _, usable := p.RangeSets[i].Find(addr); usable {
-				return false, &ipam.OwnerAddressError{Addr: addr, Owner: owner, Attachment: r.Attachment, Fallback: p.Sticky == ipam.StickyPreferred}
+		for _, addr := range earlier.Addresses {
+			r, err := c.address(p.Tenant, addr)
+			if _, usable := p.RangeSets[i].Find(addr); err == nil && usable && isReservedFor(r, c.req) {
+				err = &ipam.OwnerAddressError{Addr: addr, Owner: r.Owner, Attachment: earlier.Attachment}
+			}
+			if err != nil {
+				return false, err
 			}
 		}
 		return true, nil
@@ -399,7 +441,7 @@ func (c *chooser) noAddress(i int, fallback bool, why error) error {
 	if p.UID == "" {
 		return why
 	}
-	ask := &ipam.AskAgentError{Pool: p.Name, Fallback: fallback, Err: why}
+	ask := &ipam.AskAgentError{Pool: p.Name, Fallback: fallback, Reserve: c.req.Name != "", Err: why}
 	if counts.UsedOutsidePool > 0 {
 		// Some free addresses are the host's own. The client quarantines them, because the agent counts them as free.
 		ask.ExcludedInPool = p.ID()
@@ -407,11 +449,15 @@ func (c *chooser) noAddress(i int, fallback bool, why error) error {
 	return ask
 }
 
-// chooseLastOfOwner chooses the address that the owner released last. Addresses of the same interface name come first.
+// chooseLastOfOwner chooses the address that the owner released last. One that is reserved for the interface comes first, then those
+// of the same interface name.
 func (c *chooser) chooseLastOfOwner(i int) (ok bool, err error) {
 	var best choice
 	sameInterface := func(r ipam.AddressRecord) bool { return r.Attachment.IfName == c.req.Attachment.IfName }
 	better := func(r ipam.AddressRecord) bool {
+		if reserved := isReservedFor(r, c.req); reserved != isReservedFor(best.record, c.req) {
+			return reserved
+		}
 		if same := sameInterface(r); best.record.State != "" && same != sameInterface(best.record) {
 			return same
 		}
@@ -420,7 +466,7 @@ func (c *chooser) chooseLastOfOwner(i int) (ok bool, err error) {
 	err = c.scanIndex(bucketOwner, ownerPrefix(c.req.Pool.Tenant, c.req.Owner, c.req.Attachment), func(k, _ []byte) (bool, error) {
 		a, _ := parseAddrKey(k)
 		ipRange, r, ok, err := c.reusable(i, a)
-		if ok && better(r) {
+		if ok && !c.isReservedForOther(r) && better(r) {
 			best = choice{a, ipRange, r}
 		}
 		return err == nil, err
@@ -516,7 +562,7 @@ func (c *chooser) chooseFromCooldown(i int) (ok bool, err error) {
 			return false, err
 		}
 		ipRange, r, allowed, err := c.reusable(i, a)
-		usable := allowed && (r.Expired(c.now) || r.State == ipam.Cooldown && !r.Reserved)
+		usable := allowed && (r.Expired(c.now) || r.State == ipam.Cooldown && r.Reservation.IsZero())
 		if err != nil || !usable {
 			return err == nil, err
 		}

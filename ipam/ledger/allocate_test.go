@@ -14,7 +14,7 @@ import (
 )
 
 // sticky makes the pool of a scene sticky for an hour.
-func sticky(s *scene, how ipam.Sticky) { s.p.Sticky, s.p.StickyFor = how, time.Hour }
+func sticky(s *scene) { s.p.Sticky, s.p.StickyFor = true, time.Hour }
 
 // transitions are the state changes of an address.
 var transitions = []struct {
@@ -89,25 +89,38 @@ var transitions = []struct {
 		s.want(s.add("c", on("net4")), "10.0.0.11")
 	}},
 	{"sticky outlives the cooldown", func(s *scene) {
-		sticky(s, ipam.StickyPreferred)
+		sticky(s)
 		s.add("a", ownedBy("ns/pod"))
 		s.del("a")
 		s.c.add(59 * time.Minute)
 		s.want(s.add("b"), "10.0.0.11")
 		s.want(s.add("c", ownedBy("ns/pod")), "10.0.0.10")
 	}},
-	{"a preferred reservation is dropped if the pool is full", func(s *scene) {
-		sticky(s, ipam.StickyPreferred)
-		s.add("a", ownedBy("ns/pod"))
-		s.add("b")
-		s.add("c")
-		s.del("a")
-		s.del("b") // without an owner: in cooldown for 30 seconds only
-		s.want(s.add("d"), "10.0.0.11")
-		s.want(s.add("e"), "10.0.0.10")
+	{"each interface of an owner has its own reservation", func(s *scene) {
+		sticky(s)
+		on := func(ifName string) func(*ipam.AllocateRequest) {
+			return func(r *ipam.AllocateRequest) { r.Attachment.IfName, r.Name = ifName, "db" }
+		}
+		s.add("a")
+		s.want(s.add("b", on("eth0")), "10.0.0.11")
+		s.del("b")
+		s.want(s.add("c", on("net1")), "10.0.0.12")
+		s.want(s.add("c", on("eth0")), "10.0.0.11")
 	}},
-	{"a required reservation is kept until it expires", func(s *scene) {
-		sticky(s, ipam.StickyRequired)
+	{"a conflict ends a reservation only before its first use", func(s *scene) {
+		sticky(s)
+		s.add("a", ownedBy("ns/pod"))
+		s.del("a", rollback, conflict("10.0.0.10"))
+		s.want(s.add("a", ownedBy("ns/pod")), "10.0.0.11")
+		s.del("a")
+		s.add("b", ownedBy("ns/pod"))
+		s.del("b", rollback, conflict("10.0.0.11"))
+		if a, err := s.try("c", ownedBy("ns/pod")); addrs(a) != "10.0.0.11" || !a.Returned {
+			s.Errorf("%+v, %v", a, err)
+		}
+	}},
+	{"a reservation is kept until it expires", func(s *scene) {
+		sticky(s)
 		s.add("a", ownedBy("ns/pod"))
 		s.add("b")
 		s.add("c")
@@ -118,7 +131,7 @@ var transitions = []struct {
 			s.Errorf("another one: %v", err)
 		}
 		var inUse *ipam.AddressInUseError
-		if _, err := s.try("d", ips("10.0.0.10")); !errors.As(err, &inUse) || !strings.Contains(err.Error(), `reserved for "ns/pod" until 2025-03-01T13:00:00Z`) {
+		if _, err := s.try("d", ips("10.0.0.10")); !errors.As(err, &inUse) || !strings.Contains(err.Error(), "reserved for ns/pod; to free it") {
 			s.Errorf("another one, by name: %v", err)
 		}
 		s.want(s.add("e", ownedBy("ns/pod"), ips("10.0.0.10")), "10.0.0.10")
@@ -144,22 +157,20 @@ var transitions = []struct {
 		s.states()
 	}},
 	{"a failed ADD does not cost a sticky owner its address", func(s *scene) {
-		sticky(s, ipam.StickyPreferred)
+		sticky(s)
 		s.add("a", ownedBy("ns/pod"))
 		s.del("a", rollback)
 		s.want(s.add("b", ownedBy("ns/pod")), "10.0.0.10")
 	}},
 	{"a sticky owner whose earlier container has its address", func(s *scene) {
-		sticky(s, ipam.StickyRequired)
+		sticky(s)
 		s.add("a", ownedBy("ns/pod"))
 		_, err := s.try("b", ownedBy("ns/pod"))
 		var earlier *ipam.OwnerAddressError
-		if !errors.As(err, &earlier) || earlier.Addr.String() != "10.0.0.10" || earlier.Attachment != att("a") || earlier.Fallback {
+		if !errors.As(err, &earlier) || earlier.Addr.String() != "10.0.0.10" || earlier.Attachment != att("a") {
 			s.Errorf("at the same time: %v", err)
 		}
-		s.want(s.add("b", ownedBy("ns/pod"), func(r *ipam.AllocateRequest) { r.NewAddress = true }), "10.0.0.11")
-		s.want(s.add("c", ownedBy("ns/other")), "10.0.0.12")
-		s.del("b")
+		s.want(s.add("c", ownedBy("ns/other")), "10.0.0.11")
 		s.del("a")
 		s.want(s.add("d", ownedBy("ns/pod")), "10.0.0.10")
 	}},
@@ -195,7 +206,8 @@ var transitions = []struct {
 		for _, id := range []string{"a", "b", "c"} {
 			s.add(id, ownedBy("ns/"+id))
 		}
-		sticky(s, ipam.StickyRequired)
+		s.del("a")
+		sticky(s)
 		s.add("a", ownedBy("ns/a"))
 		s.del("a")
 		s.c.add(-2 * time.Hour)

@@ -7,11 +7,9 @@ import (
 	"errors"
 	"io"
 	"io/fs"
-	"maps"
 	"net/netip"
 	"os"
 	"path/filepath"
-	"slices"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -25,9 +23,6 @@ const DefaultAuditLog = "/var/log/underlay/audit.jsonl"
 
 // maxAuditLog is the size at which the audit log is renamed to audit.jsonl.1, unless the file system is small.
 const maxAuditLog = 64 << 20
-
-// podRestartTime is how long after a boot the kubelet may need to start the pods of its node again.
-const podRestartTime = 10 * time.Minute
 
 // Events of the audit log.
 const (
@@ -43,7 +38,6 @@ type auditLine struct {
 	Address     netip.Addr `json:"address"`
 	Pool        string     `json:"pool"`
 	PoolUID     string     `json:"poolUID,omitempty"`
-	Block       string     `json:"block,omitempty"` // of a cluster pool, unless it is a single address
 	Tenant      string     `json:"tenant,omitempty"`
 	Network     string     `json:"network"`
 	ContainerID string     `json:"containerID"`
@@ -52,27 +46,17 @@ type auditLine struct {
 	MAC         string     `json:"mac,omitempty"`
 	Netns       string     `json:"netns,omitempty"`
 	Requested   bool       `json:"requested,omitempty"`
-	// Sticky and StickyFor are set if the pool is sticky and the owner is a pod. StickyFor is the length of the cooldown, such as
-	// "24h0m0s".
-	Sticky    ipam.Sticky `json:"sticky,omitempty"`
-	StickyFor string      `json:"stickyFor,omitempty"`
 }
 
 func (l auditLine) attachment() ipam.AttachmentID {
 	return ipam.AttachmentID{Network: l.Network, ContainerID: l.ContainerID, IfName: l.IfName}
 }
 
-// log adds a line that is written to the audit log after the commit. block is the block of a cluster pool that contains the address.
-func (t *tx) log(event string, r ipam.AttachmentRecord, a netip.Addr, p ipam.Pool, block netip.Prefix, requested bool) {
+// log adds a line that is written to the audit log after the commit.
+func (t *tx) log(event string, r ipam.AttachmentRecord, a netip.Addr, requested bool) {
 	line := auditLine{Time: t.now, Event: event, Address: a, Pool: r.Pool, PoolUID: r.PoolUID, Tenant: r.Tenant,
 		Network: r.Attachment.Network, ContainerID: r.Attachment.ContainerID, IfName: r.Attachment.IfName,
 		Owner: r.Owner, MAC: r.MAC, Netns: r.Netns.Path, Requested: requested}
-	if block.IsValid() && !block.IsSingleIP() {
-		line.Block = block.String()
-	}
-	if p.IsSticky(r.Owner) {
-		line.Sticky, line.StickyFor = p.Sticky, p.CooldownFor(r.Owner).String()
-	}
 	t.audit = append(t.audit, line)
 }
 
@@ -87,13 +71,7 @@ func (l *Ledger) appendAudit(boot string, lines []auditLine) {
 		line.Boot = boot
 		text = append(append(text, encode(line)...), '\n')
 	}
-	const flags = os.O_WRONLY | os.O_APPEND | os.O_CREATE
-	f, err := fileutil.Open(l.o.AuditLog, flags, 0o600)
-	if errors.Is(err, fs.ErrNotExist) {
-		if err = os.MkdirAll(filepath.Dir(l.o.AuditLog), 0o755); err == nil {
-			f, err = fileutil.Open(l.o.AuditLog, flags, 0o600)
-		}
-	}
+	f, err := openToAppend(l.o.AuditLog)
 	if err == nil {
 		var n int
 		n, err = f.Write(text)
@@ -109,6 +87,18 @@ func (l *Ledger) appendAudit(boot string, lines []auditLine) {
 	if err != nil {
 		l.o.Logf("underlay: audit log: %v", err)
 	}
+}
+
+// openToAppend opens a file, and creates it and its directory if they are missing.
+func openToAppend(path string) (*os.File, error) {
+	const flags = os.O_WRONLY | os.O_APPEND | os.O_CREATE
+	f, err := fileutil.Open(path, flags, 0o600)
+	if errors.Is(err, fs.ErrNotExist) {
+		if err = os.MkdirAll(filepath.Dir(path), 0o755); err == nil {
+			f, err = fileutil.Open(path, flags, 0o600)
+		}
+	}
+	return f, err
 }
 
 // auditLimit returns the size at which the audit log is renamed: maxAuditLog, or a tenth of a small file system.
@@ -214,87 +204,4 @@ func (l *Ledger) History(ctx context.Context, a netip.Addr) (out []ipam.HistoryE
 		}
 	}
 	return out, errors.Join(err, lerr)
-}
-
-// netnsAddress is an address in a network namespace. Netns is the last element of its path: a process may see the same directory at
-// /run, /var/run or below /proc/1/root.
-type netnsAddress struct {
-	Netns   string
-	Address netip.Addr
-}
-
-// lastAddresses reads the audit log. last has the last line of each address, except for blocks of a single address, whose owners are
-// in the datastore. An allocation that a later boot in the log has ended is returned as a release, with the time of that boot's first
-// line. owners and tenants are those of the addresses that were allocated in the last boot of the log and not released: the owner by
-// attachment, and the tenant by namespace and address.
-func (l *Ledger) lastAddresses() (last []auditLine, owners map[ipam.AttachmentID]string, tenants map[netnsAddress]string) {
-	boot, lines := "", map[string]auditLine{}
-	owners, tenants = make(map[ipam.AttachmentID]string), make(map[netnsAddress]string)
-	read := func(line auditLine) {
-		if line.Boot != boot {
-			boot = line.Boot
-			clear(owners)
-			clear(tenants)
-			for k, l := range lines {
-				if l.Event == eventAllocated {
-					l.Event, l.Time = eventReleased, line.Time
-					lines[k] = l
-				}
-			}
-		}
-		in := netnsAddress{filepath.Base(line.Netns), line.Address}
-		if line.Event == eventAllocated {
-			owners[line.attachment()], tenants[in] = line.Owner, line.Tenant
-		} else {
-			delete(owners, line.attachment())
-			delete(tenants, in)
-		}
-		if line.PoolUID == "" || line.Block != "" {
-			lines[string(addressKey(line.Tenant, line.Address))] = line
-		}
-	}
-	if err := l.readAudit(read); err != nil {
-		l.o.Logf("underlay: audit log: %v", err)
-	}
-	return slices.Collect(maps.Values(lines)), owners, tenants
-}
-
-// keepLastAddresses fills a new ledger with cooldowns from the audit log, so that restarted containers get their last addresses again.
-func (t *tx) keepLastAddresses(last []auditLine) error {
-	for _, line := range last {
-		since := t.now
-		if line.Event == eventReleased {
-			since = line.Time
-		}
-		until := line.keptUntil(since, t.now)
-		old, err := t.address(line.Tenant, line.Address)
-		if err != nil {
-			return err
-		}
-		if old.State != "" || !until.After(t.now) {
-			continue
-		}
-		if err := t.setAddress(old, ipam.AddressRecord{Pool: line.Pool, PoolUID: line.PoolUID, Tenant: line.Tenant,
-			Address: netip.PrefixFrom(line.Address, line.Address.BitLen()), State: ipam.Cooldown, Attachment: line.attachment(), Owner: line.Owner,
-			Since: since, Until: until, Reserved: line.Sticky == ipam.StickyRequired}); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// keptUntil returns when a new ledger stops keeping the address of a line for its owner. since is the time of the line if that is a
-// release, and otherwise now.
-func (l auditLine) keptUntil(since, now time.Time) time.Time {
-	if stickyFor, err := time.ParseDuration(l.StickyFor); err == nil {
-		return since.Add(stickyFor)
-	}
-	// Keep it long: the host may reboot again before the container starts, and the clock may be hours behind until NTP sets it.
-	until := since.Add(ipam.DefaultStickyFor)
-	// But keep the address of a pod only for podRestartTime, unless it was requested: most pods never return. If their long cooldowns
-	// filled the pool, new pods would get the addresses whose cooldown ends first, which are those released seconds ago.
-	if soon := now.Add(podRestartTime); ipam.IsPod(l.Owner) && !l.Requested && soon.Before(until) {
-		return soon
-	}
-	return until
 }

@@ -269,7 +269,7 @@ func addUse(b *ipam.BlockOnNode, r ipam.AddressRecord) {
 		b.IdleSince = time.Time{}
 	}
 	if b.CIDR.IsSingleIP() && r.State != ipam.Quarantined {
-		b.Owner = r.Owner
+		b.Owner, b.Reservation = r.Owner, r.Reservation
 		if r.State == ipam.Allocated {
 			b.MAC = r.MAC
 		}
@@ -332,10 +332,58 @@ func (t *tx) notePoolUse(uid string, allocated bool) error {
 	return put(t, bucketPoolUsage, []byte(uid), u)
 }
 
-// AddBlock adds a block that this node has claimed; revision is that of the confirmed claim. Containers that have addresses
+// AddBlock adds a block without a reservation that this node has claimed; revision is that of the confirmed claim. Containers that have addresses
 // in it keep them. If owner is not "" and the block has a single address, that address is kept for owner by a cooldown of at
 // least ten minutes.
 func (l *Ledger) AddBlock(ctx context.Context, poolUID string, cidr netip.Prefix, revision int64, owner string) error {
+	return l.addBlock(ctx, poolUID, cidr, revision, func(t *tx, p ipam.Pool) error {
+		if !cidr.IsSingleIP() {
+			return nil
+		}
+		// The response to a release was lost, and the reservation has ended before this claim.
+		old, err := t.address(p.Tenant, cidr.Addr())
+		if err == nil && old.State == ipam.Cooldown && old.PoolUID != "" && !old.Reservation.IsZero() {
+			err = t.setAddress(old, ipam.AddressRecord{})
+		}
+		if err != nil || owner == "" {
+			return err
+		}
+		// As if the owner had just released the address.
+		_, err = t.withhold(p, cidr.Addr(), ipam.AddressRecord{State: ipam.Cooldown, Owner: owner, Until: t.now.Add(max(p.Cooldown, minKeepTime))})
+		return err
+	})
+}
+
+// AddReserved is AddBlock for a block of one address, and gives the address the reservation that the record of the block has. That
+// may be none. An address that is quarantined, or allocated to another owner, does not change.
+func (l *Ledger) AddReserved(ctx context.Context, poolUID string, cidr netip.Prefix, revision int64, owner string, reservation ipam.Reservation) error {
+	return l.addBlock(ctx, poolUID, cidr, revision, func(t *tx, p ipam.Pool) error {
+		old, err := t.address(p.Tenant, cidr.Addr())
+		next, same := old, old.Owner == owner && old.Reservation.Interface == reservation.Interface
+		reservation.Used = reservation.Used || same && old.Reservation.Used // a DEL may have come since the agent has read the ledger
+		switch {
+		case err != nil:
+			return err
+		case same && !reservation.IsZero() && old.State == ipam.Cooldown:
+			next.Reservation = reservation
+		case old.State == ipam.Allocated && (old.Owner == "" || old.Owner == owner):
+			next.Owner, next.Reservation = owner, reservation
+		case old.State == ipam.Allocated, old.State == ipam.Quarantined && !old.Expired(t.now):
+		case !reservation.IsZero():
+			next = ipam.AddressRecord{Pool: p.Name, PoolUID: p.UID, Tenant: p.Tenant, Address: cidr, State: ipam.Cooldown,
+				Owner: owner, Reservation: reservation, Since: t.now}
+		case !old.Reservation.IsZero():
+			next = ipam.AddressRecord{}
+		}
+		if next == old {
+			return nil
+		}
+		return t.setAddress(old, next)
+	})
+}
+
+// addBlock adds a block, and calls then in the same transaction.
+func (l *Ledger) addBlock(ctx context.Context, poolUID string, cidr netip.Prefix, revision int64, then func(*tx, ipam.Pool) error) error {
 	return l.update(ctx, func(t *tx) error {
 		p, known, err := t.poolByUID(poolUID)
 		if err != nil {
@@ -355,13 +403,10 @@ func (l *Ledger) AddBlock(ctx context.Context, poolUID string, cidr netip.Prefix
 		if claimed {
 			next.IdleSince = old.IdleSince
 		}
-		if err := t.setBlock(p.Tenant, old, next); err != nil || owner == "" || !cidr.IsSingleIP() {
+		if err := t.setBlock(p.Tenant, old, next); err != nil {
 			return err
 		}
-		// As if the owner had just released the address.
-		_, err = t.withhold(p, cidr.Addr(), ipam.AddressRecord{State: ipam.Cooldown, Owner: owner,
-			Until: t.now.Add(max(p.CooldownFor(owner), minKeepTime)), Reserved: p.Sticky == ipam.StickyRequired && p.IsSticky(owner)})
-		return err
+		return then(t, p)
 	})
 }
 
@@ -369,15 +414,16 @@ func (l *Ledger) AddBlock(ctx context.Context, poolUID string, cidr netip.Prefix
 // address in cooldown counts as free in two cases:
 //
 //   - Its record names no owner, and next names one.
-//   - AddBlock has kept it for an owner, no attachment has had it since, and next is a quarantine.
+//   - The agent has kept it for an owner, which has never had it, and next is a quarantine.
 //
-// The caller sets State and Until of next, and for a cooldown Owner and Reserved, for a quarantine Reason.
+// The caller sets State and Until of next, and for a cooldown Owner, for a quarantine Reason.
 func (t *tx) withhold(p ipam.Pool, a netip.Addr, next ipam.AddressRecord) (done bool, err error) {
 	ipRange, usable := p.Find(a)
 	allowed, err1 := t.mayAllocate(p, a)
 	r, err2 := t.address(p.Tenant, a)
+	neverHad := r.Attachment == ipam.AttachmentID{} && !r.Reservation.Used
 	free := r.State == "" || r.Expired(t.now) ||
-		r.State == ipam.Cooldown && (r.Owner == "" && next.Owner != "" || next.State == ipam.Quarantined && r.Attachment == ipam.AttachmentID{})
+		r.State == ipam.Cooldown && (r.Owner == "" && next.Owner != "" || next.State == ipam.Quarantined && neverHad)
 	if err := errors.Join(err1, err2); err != nil || !usable || !allowed || !free {
 		return false, err
 	}

@@ -24,7 +24,7 @@ func TestBoot(t *testing.T) {
 	s.add("c")
 	s.add("gone")
 	s.del("gone")
-	s.appendAudit("boot-1", make([]auditLine, 70_000)) // 5 MB
+	must(t, os.Remove(s.o.AuditLog)) // it is only a log
 	s.c.add(time.Minute)
 	s.boot("boot-2")
 	s.want(s.add("new"), "10.0.0.14")
@@ -70,7 +70,7 @@ func TestBootRequested(t *testing.T) {
 // TestBootSticky: an address of a sticky pool stays reserved over a boot, for as long as the pool says.
 func TestBootSticky(t *testing.T) {
 	t.Parallel()
-	s := newScene(t, `{"subnet":"10.0.0.0/24","rangeStart":"10.0.0.10","rangeEnd":"10.0.0.11","sticky":"required","stickyFor":"72h"}`)
+	s := newScene(t, `{"subnet":"10.0.0.0/24","rangeStart":"10.0.0.10","rangeEnd":"10.0.0.11","sticky":true,"stickyFor":"72h"}`)
 	s.add("runs", ownedBy("ns/runs"))
 	s.add("stopped", ownedBy("ns/stopped"))
 	s.del("stopped")
@@ -85,11 +85,67 @@ func TestBootSticky(t *testing.T) {
 	s.want(s.add("runs2", ownedBy("ns/runs")), "10.0.0.10")
 }
 
+// TestBootReleased: a reservation keeps its MAC address over a boot and a lost ledger. One that was released stays released.
+func TestBootReleased(t *testing.T) {
+	t.Parallel()
+	s := newScene(t, `{"subnet":"10.0.0.0/24","rangeStart":"10.0.0.10","rangeEnd":"10.0.0.11","sticky":true}`)
+	seed := func(parent string) func(*ipam.AllocateRequest) {
+		return func(r *ipam.AllocateRequest) { r.MACPrefix, r.MACSeed = "02", parent }
+	}
+	s.add("released", ownedBy("ns/released"))
+	first, err := s.try("db", ownedBy("ns/db"), seed("old card"))
+	must(t, err)
+	s.del("released")
+	must(t, s.ReleaseAddress(t.Context(), s.record("lan", "10.0.0.10")))
+	s.live = []ipam.DiscoveredAttachment{live("db", "10.0.0.11/24")}
+	must(t, os.Remove(s.path()))
+	s.del("db")
+	s.boot("boot-2")
+	s.states("10.0.0.11 cooldown db")
+	s.want(s.add("other"), "10.0.0.10")
+	if _, err := s.try("third"); !errors.As(err, new(*ipam.ExhaustedError)) {
+		t.Errorf("another container: %v; want that the pool is full", err)
+	}
+	if a, err := s.try("db2", ownedBy("ns/db"), seed("new card")); addrs(a) != "10.0.0.11" || a.Record.MAC != first.Record.MAC {
+		t.Errorf("%+v, %v; want the MAC %s", a.Record, err, first.Record.MAC)
+	}
+}
+
+// TestSavedFile: the file does not grow with the number of ADDs, and a damaged line costs no other. If it cannot be written, only
+// the ADD of a reservation fails.
+func TestSavedFile(t *testing.T) {
+	t.Parallel()
+	s := newScene(t, `{"subnet":"10.0.0.0/24","sticky":true}`)
+	must(t, os.MkdirAll(s.o.DataDir, 0o755))
+	must(t, os.WriteFile(s.savedPath(), []byte(`{"pool":"la`), 0o600))
+	s.add("db", ownedBy("ns/db"))
+	must(t, os.Truncate(s.savedPath(), minCompaction-1000))
+	for range 5 {
+		s.add("a")
+		s.del("a")
+	}
+	if info, err := os.Stat(s.savedPath()); err != nil || info.Size() > minCompaction/10 {
+		t.Errorf("%v, %v", info, err)
+	}
+	s.boot("boot-2")
+	s.states("10.0.0.2 cooldown db", "10.0.0.3 cooldown a")
+
+	s.add("db", ownedBy("ns/db"))
+	must(t, errors.Join(os.Remove(s.savedPath()), os.Mkdir(s.savedPath(), 0o755)))
+	if _, err := s.try("mail", ownedBy("ns/mail")); err == nil || !strings.Contains(err.Error(), "cannot save a reservation") {
+		t.Errorf("a new reservation: %v", err)
+	}
+	s.add("b")
+	if s.del("db"); len(s.logged) != 2 {
+		t.Errorf("logged %q", s.logged)
+	}
+}
+
 // TestBootPods: the addresses of pods that do not return after a boot are reused before one that is in its normal cooldown.
 func TestBootPods(t *testing.T) {
 	t.Parallel()
 	s := newScene(t, `{"subnet":"10.0.0.0/24","rangeStart":"10.0.0.10","rangeEnd":"10.0.0.11"}`)
-	s.add("gone", ownedBy("ns/gone"))
+	s.add("gone", ownedBy("ns/job-x2kqz"))
 	s.add("back", ownedBy("ns/back"))
 	s.boot("boot-2")
 	s.want(s.add("back", ownedBy("ns/back")), "10.0.0.11")

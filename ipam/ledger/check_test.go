@@ -98,7 +98,7 @@ func (t *tx) consistentAddresses(want map[string]map[string]string) (map[string]
 			return fmt.Errorf("the key of %s is %q", a, key)
 		case r.State == ipam.Allocated && (!found || !slices.Contains(have.Addresses, a) || have.Tenant != r.Tenant):
 			return fmt.Errorf("%s is %s, whose record has %v", a, r.Description(), have.Addresses)
-		case r.State == ipam.Allocated && !r.Until.IsZero(), r.State != ipam.Allocated && !r.Until.After(r.Since):
+		case r.State == ipam.Allocated && !r.Until.IsZero(), r.State != ipam.Allocated && !r.Until.After(r.Since) && (r.PoolUID == "" || r.Reservation.IsZero()):
 			return fmt.Errorf("%s is %s from %s until %s", a, r.State, r.Since, r.Until)
 		}
 		for _, k := range indexKeys(r) {

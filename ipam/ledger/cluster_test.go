@@ -187,12 +187,12 @@ func TestLargeBlock(t *testing.T) {
 func TestSingleAddresses(t *testing.T) {
 	t.Parallel()
 	s := newCluster(t)
-	s.p.BlockSize, s.p.Sticky, s.p.StickyFor = 32, ipam.StickyRequired, time.Hour
+	s.p.BlockSize = 32
 	s.pools(s.p)
 	pod, start := ownedBy("ns/pod"), s.c.now
 	five, six := netip.MustParsePrefix("10.0.0.5/32"), netip.MustParsePrefix("10.0.0.6/32")
 	s.addBlock("10.0.0.5/32", "ns/other")
-	s.askAgent(false, "1 reserved for their last owners", "a", pod)
+	s.askAgent(true, "in cooldown for other owners", "a", pod)
 	s.addBlock("10.0.0.6/32", "ns/pod")
 	s.blocks(ipam.BlockOnNode{CIDR: five, Claimed: true, Revision: 1, Cooldown: 1, IdleSince: start, Owner: "ns/other"},
 		ipam.BlockOnNode{CIDR: six, Claimed: true, Revision: 1, Cooldown: 1, IdleSince: start, Owner: "ns/pod"})
@@ -208,17 +208,10 @@ func TestSingleAddresses(t *testing.T) {
 	s.blocks(ipam.BlockOnNode{CIDR: five, Claimed: true, Revision: 1, IdleSince: start},
 		ipam.BlockOnNode{CIDR: six, Claimed: true, Revision: 1, IdleSince: start.Add(time.Second)})
 
-	// An owner gets only the address that the agent keeps for it, also if a container without an owner has just released that.
 	s.add("b")
-	s.del("b")
-	third, checked := ownedBy("ns/third"), func(r *ipam.AllocateRequest) { r.AgentAsked = true }
-	s.askAgent(false, `reserved for "ns/third"`, "c", third, checked)
-	s.addBlock("10.0.0.5/32", "ns/third")
-	s.want(s.add("c", third, checked), "10.0.0.5")
+	checked := func(r *ipam.AllocateRequest) { r.AgentAsked = true }
 
 	// Another container gets an address that is kept for one that has not started after a boot only if the agent finds no other.
-	s.p.Sticky = ipam.StickyOff
-	s.pools(s.p)
 	s.addBlock("10.0.0.7/32", "c1")
 	s.add("e")
 	s.askAgent(true, "in cooldown for other owners", "f")
@@ -236,29 +229,57 @@ func TestSingleAddresses(t *testing.T) {
 	if e := s.askAgent(true, "in cooldown for other owners", "h", host); e.ExcludedInPool != s.p.ID() {
 		t.Error("nothing is excluded in cooldown")
 	}
-	s.p.Sticky = ipam.StickyRequired
+	s.p.Sticky = true
 	s.pools(s.p)
 	s.addBlock("10.0.0.9/32", "")
-	if e := s.askAgent(false, "may have an address reserved", "h", host, pod); e.ExcludedInPool != s.p.ID() {
+	if e := s.askAgent(false, "no address that is reserved", "h", host, pod); e.ExcludedInPool != s.p.ID() {
 		t.Error("nothing is excluded in a sticky pool")
 	}
 }
 
-// TestStickyAsksCluster: an owner may have an address reserved on another node, so the
-// agent is asked before another address is allocated.
-func TestStickyAsksCluster(t *testing.T) {
+// TestReservedBlock: an owner gets only the address that the agent has reserved for its interface, with its MAC. Nobody else gets
+// that, however long it is unused.
+func TestReservedBlock(t *testing.T) {
 	t.Parallel()
-	for _, how := range []ipam.Sticky{ipam.StickyPreferred, ipam.StickyRequired} {
-		s := newCluster(t, "10.0.0.8/30")
-		s.p.Sticky, s.p.StickyFor = how, time.Hour
-		s.pools(s.p)
-		s.want(s.add("a"), "10.0.0.8") // without an owner
-		s.askAgent(how == ipam.StickyPreferred, `may have an address reserved for "ns/pod" on another node`, "b", ownedBy("ns/pod"))
-		claimed := func(r *ipam.AllocateRequest) { r.AgentAsked = true }
-		s.want(s.add("b", ownedBy("ns/pod"), claimed), "10.0.0.9")
-		s.del("b")
-		s.want(s.add("c", ownedBy("ns/pod")), "10.0.0.9")
+	s := newCluster(t)
+	s.p.BlockSize, s.p.Sticky, s.p.StickyFor = 32, true, time.Hour
+	s.pools(s.p)
+	pod, checked := ownedBy("ns/db-0"), func(r *ipam.AllocateRequest) { r.AgentAsked, r.MACPrefix = true, "02" }
+	s.addBlock("10.0.0.5/32", "ns/db-0")
+	if e := s.askAgent(false, "no address that is reserved for ns/db-0", "a", pod, checked); !e.Reserve {
+		t.Error("the agent is asked for any address")
 	}
+	s.askAgent(false, "10.0.0.5", "a", pod, checked, ips("10.0.0.5"))
+	reservation := ipam.Reservation{Kind: ipam.OwnerStatefulSet, Interface: "eth0", MAC: "02:00:00:00:00:01"}
+	reserve := func(r ipam.Reservation) {
+		must(t, s.AddReserved(t.Context(), s.p.UID, netip.MustParsePrefix("10.0.0.5/32"), 2, "ns/db-0", r))
+	}
+	reserve(reservation)
+	s.askAgent(false, "no address that is reserved", "a", pod, checked, func(r *ipam.AllocateRequest) { r.Attachment.IfName = "net1" })
+	if a, err := s.try("a", pod, checked); addrs(a) != "10.0.0.5" || a.Record.MAC != reservation.MAC {
+		t.Errorf("%+v, %v", a.Record, err)
+	}
+	s.del("a")
+	s.c.add(1000 * time.Hour)
+	s.askAgent(false, "1 reserved for their last owners", "b", checked)
+	reserve(ipam.Reservation{})
+	s.states()
+	reserve(reservation)
+	s.addBlock("10.0.0.5/32", "")
+	s.want(s.add("b", checked), "10.0.0.5")
+}
+
+// TestRequestOutside: a pod gets an address outside of the ranges only after it has asked the agent, also if the node has the block.
+func TestRequestOutside(t *testing.T) {
+	t.Parallel()
+	s := newCluster(t)
+	s.p.BlockSize, s.p.RangeSets[0][0].First = 32, netip.MustParseAddr("10.0.0.100")
+	s.pools(s.p)
+	s.addBlock("10.0.0.5/32", "")
+	s.add("a", ownedBy("shop/a"), ips("10.0.0.5"), func(r *ipam.AllocateRequest) { r.AgentAsked = true })
+	s.del("a")
+	s.askAgent(false, "10.0.0.5", "b", ownedBy("other/b"), ips("10.0.0.5"))
+	s.add("a", ownedBy("shop/a"), ips("10.0.0.5"))
 }
 
 // TestPoolOverContainers: if a pool is created over the addresses of a network

@@ -314,7 +314,7 @@ func (t *tx) importAttachment(f ipam.DiscoveredAttachment) error {
 		if err := t.addFound(&r, old, a); err != nil {
 			return err
 		}
-		t.log(eventAllocated, r, normalize(a.Prefix.Addr()), ipam.Pool{}, netip.Prefix{}, false)
+		t.log(eventAllocated, r, normalize(a.Prefix.Addr()), false)
 	}
 	return t.addAttachment(r)
 }

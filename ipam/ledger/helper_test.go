@@ -188,7 +188,7 @@ func ips(list ...string) func(*ipam.AllocateRequest) {
 }
 
 func ownedBy(owner string) func(*ipam.AllocateRequest) {
-	return func(r *ipam.AllocateRequest) { r.Owner = owner }
+	return func(r *ipam.AllocateRequest) { r.Owner, r.Name = owner, owner }
 }
 
 func sharing(s ipam.SharedResources) func(*ipam.AllocateRequest) {

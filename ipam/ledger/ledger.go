@@ -5,15 +5,17 @@
 //     addresses of running containers.
 //   - Plugins, the agent and underlayctl access it in the same way: lock, open the file, run one
 //     transaction, close. A process that is killed at any point leaves the state before or after its
-//     transaction. Nothing is synced to a disk.
+//     transaction. The ledger is never synced to a disk.
 //   - An address of a pool is allocated to at most one attachment. Allocate usually reads a few records. In
 //     a sticky pool, it also reads the attachments of the network; in a full pool, all addresses of the range set.
-//   - Each allocation and release is written to the audit log after the commit. The log persists across reboots, but may lack lines:
-//     an error is only logged.
+//   - What has to outlast the ledger is in SavedFile: the reservations of local pools, and the owners of addresses.
+//   - Each allocation and release is written to the audit log after the commit. The log is for people, and may lack lines: an
+//     error is only logged.
 package ledger
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -48,6 +50,8 @@ type Options struct {
 	RunDir string
 	// AuditLog is the path of the audit log; default DefaultAuditLog.
 	AuditLog string
+	// DataDir holds SavedFile; default: the directory of AuditLog if that is set, else ipam.DataDir.
+	DataDir string
 	// Now is the wall clock; default fault.Now.
 	Now func() time.Time
 	// Uptime is the time since the boot; default: that of this node.
@@ -74,8 +78,9 @@ func New(o Options) *Ledger {
 		o.RunDir = ipam.RunDir()
 	}
 	if o.AuditLog == "" {
-		o.AuditLog = DefaultAuditLog
+		o.AuditLog, o.DataDir = DefaultAuditLog, cmp.Or(o.DataDir, ipam.DataDir())
 	}
+	o.DataDir = cmp.Or(o.DataDir, filepath.Dir(o.AuditLog))
 	if o.Now == nil {
 		o.Now = fault.Now
 	}
@@ -181,6 +186,9 @@ func (l *Ledger) transact(boot string, write bool, fn func(*tx) error) (t *tx, e
 		if err := fn(t); err != nil || !t.changed {
 			return err
 		}
+		if err := l.save(t); err != nil {
+			return err
+		}
 		return trackWrite(file, func() error {
 			if t.allocates {
 				if err := unix.Fallocate(int(file.Fd()), unix.FALLOC_FL_KEEP_SIZE, b.Size(), reservedSpace); err != nil {
@@ -260,18 +268,7 @@ func (l *Ledger) create(boot string, cause error) error {
 					}
 				}
 				t := l.newTx(b)
-				last, owners, tenants := l.lastAddresses()
-				for _, f := range found {
-					f.Owner = owners[f.Attachment]
-					if f.Attachment == (ipam.AttachmentID{}) { // its link has no alias, which would name the tenant
-						f.Tenant = tenants[netnsAddress{filepath.Base(f.Netns.Path), normalize(f.Addresses[0].Prefix.Addr())}]
-					}
-					if err := t.recoverAttachment(f); err != nil {
-						return err
-					}
-				}
-				return errors.Join(t.put(bucketMeta, keyBoot, []byte(boot)), t.put(bucketMeta, keyID, bytes.TrimSpace(id)),
-					t.keepLastAddresses(last))
+				return errors.Join(l.restore(t, found), t.put(bucketMeta, keyBoot, []byte(boot)), t.put(bucketMeta, keyID, bytes.TrimSpace(id)))
 			})
 		})
 	})

@@ -69,20 +69,25 @@ func (m *model) release(r ipam.AttachmentRecord, req ipam.ReleaseRequest) {
 		}
 		next := old
 		next.Pool, next.PoolUID, next.Since = p.Name, p.UID, m.now
-		sticky := p.Sticky != "" && old.Owner != ""
-		cooldown := p.CooldownFor(old.Owner)
-		if old.Requested && !sticky {
+		cooldown := p.Cooldown
+		if !p.Sticky {
+			next.Reservation = ipam.Reservation{}
+		}
+		reserved := !next.Reservation.IsZero()
+		if reserved {
+			cooldown, next.Reservation.Used = max(cooldown, p.StickyFor), old.Reservation.Used || !req.Rollback
+		} else if old.Requested {
 			cooldown = max(cooldown, 24*time.Hour)
 		}
 		switch c := slices.IndexFunc(req.Conflicts, func(c ipam.Conflict) bool { return c.Address == a }); {
 		case !claimed && old.PoolUID != "" || b.Releasing:
 			continue
-		case c >= 0:
-			next.State, next.Until, next.Reason = ipam.Quarantined, m.now.Add(p.Quarantine), req.Conflicts[c].Reason
-		case cooldown == 0 || req.Rollback && !sticky && !old.Requested:
+		case c >= 0 && !(reserved && old.Reservation.Used):
+			next.State, next.Until, next.Reason, next.Reservation = ipam.Quarantined, m.now.Add(p.Quarantine), req.Conflicts[c].Reason, ipam.Reservation{}
+		case cooldown == 0 || req.Rollback && !reserved && !old.Requested:
 			continue
 		default:
-			next.State, next.Until, next.Reserved = ipam.Cooldown, m.now.Add(cooldown), sticky && p.Sticky == ipam.StickyRequired
+			next.State, next.Until = ipam.Cooldown, m.now.Add(cooldown)
 		}
 		m.addresses[at] = next
 	}
@@ -114,13 +119,15 @@ func (m *model) allocate(req ipam.AllocateRequest) (may [][]netip.Addr, keeps bo
 	for _, a := range req.Addresses {
 		set, _, ok := req.Pool.FindRequested(a)
 		r := m.addresses[place{req.Pool.Tenant, a}]
-		free := r.State == "" || r.Expired(m.now) || r.State == ipam.Cooldown && (!r.Reserved || r.Owner == req.Owner)
+		free := r.State == "" || r.Expired(m.now) || r.State == ipam.Cooldown && !m.ofOther(r, req)
+		_, inRange := req.Pool.Find(a)
+		unchecked := !inRange && req.Owner != "" && r.Owner != req.Owner && !req.AgentAsked
 		switch {
 		case !ok || may[set] != nil:
 			return nil, false, &ipam.FieldError{}
 		case !free || slices.Contains(req.Exclude, a):
 			return nil, false, &ipam.AddressInUseError{}
-		case !m.mayAllocate(req.Pool, a):
+		case !m.mayAllocate(req.Pool, a), req.Pool.UID != "" && (unchecked || reserves(req)):
 			return nil, false, &ipam.AskAgentError{}
 		}
 		may[set] = []netip.Addr{a}
@@ -133,18 +140,33 @@ func (m *model) allocate(req ipam.AllocateRequest) (may [][]netip.Addr, keeps bo
 			return nil, false, &ipam.OwnerAddressError{}
 		}
 		own, others := m.choices(req, s)
-		switch sticky := req.Pool.UID != "" && req.Pool.Sticky != "" && req.Owner != "" && !req.AgentAsked; {
+		switch {
+		case req.Pool.UID != "" && reserves(req): // the agent of the model reserves nothing
+			return nil, false, &ipam.AskAgentError{}
 		case own != nil:
 			may[i] = own
 		case others == nil && req.Pool.UID == "":
 			return nil, false, &ipam.ExhaustedError{}
-		case others == nil || sticky || m.inCooldown(req, others[0]):
+		case others == nil || m.inCooldown(req, others[0]):
 			return nil, false, &ipam.AskAgentError{}
 		default:
 			may[i] = others
 		}
 	}
 	return may, false, nil
+}
+
+// reserves reports whether the addresses of a request are reserved for it.
+func reserves(req ipam.AllocateRequest) bool { return req.Pool.Sticky && req.Name != "" }
+
+// isOwn reports whether a record has the reservation of a request.
+func isOwn(r ipam.AddressRecord, req ipam.AllocateRequest) bool {
+	return reserves(req) && r.Owner == req.Owner && r.Reservation.Interface == req.Attachment.IfName
+}
+
+// ofOther reports whether an address is reserved for another owner or, in a sticky pool, for another interface.
+func (m *model) ofOther(r ipam.AddressRecord, req ipam.AllocateRequest) bool {
+	return !r.Reservation.IsZero() && !r.Expired(m.now) && (r.Owner != req.Owner || req.Pool.Sticky && !isOwn(r, req))
 }
 
 // inCooldown reports whether an address is in cooldown, so that the cluster may have a better one.
@@ -157,8 +179,8 @@ func (m *model) inCooldown(req ipam.AllocateRequest, a netip.Addr) bool {
 func (m *model) earlier(req ipam.AllocateRequest, s ipam.RangeSet) bool {
 	for at, r := range m.addresses {
 		_, usable := s.Find(at.addr)
-		if usable && at.tenant == req.Pool.Tenant && r.State == ipam.Allocated && r.Owner == req.Owner && r.Attachment.IfName == req.Attachment.IfName {
-			return req.Pool.Sticky != "" && req.Owner != "" && !req.NewAddress
+		if usable && at.tenant == req.Pool.Tenant && r.State == ipam.Allocated && isOwn(r, req) {
+			return true
 		}
 	}
 	return false
@@ -186,16 +208,17 @@ func (m *model) choices(req ipam.AllocateRequest, s ipam.RangeSet) (own, others 
 				free = append(free, a)
 				continue
 			}
-			if rec.State == ipam.Cooldown && owner(rec.Owner, rec.Attachment) == owner(req.Owner, req.Attachment) {
+			if rec.State == ipam.Cooldown && owner(rec.Owner, rec.Attachment) == owner(req.Owner, req.Attachment) && !m.ofOther(rec, req) {
 				same, bestSame := rec.Attachment.IfName == req.Attachment.IfName, best.Attachment.IfName == req.Attachment.IfName
 				switch {
-				case own == nil, same && !bestSame, same == bestSame && rec.Since.After(best.Since):
+				case isOwn(best, req) && !isOwn(rec, req):
+				case own == nil, isOwn(rec, req) && !isOwn(best, req), same && !bestSame, same == bestSame && rec.Since.After(best.Since):
 					own, best = []netip.Addr{a}, rec
 				case same == bestSame && rec.Since.Equal(best.Since):
 					own = append(own, a)
 				}
 			}
-			if rec.Expired(m.now) || rec.State == ipam.Cooldown && !rec.Reserved {
+			if rec.Expired(m.now) || rec.State == ipam.Cooldown && rec.Reservation.IsZero() {
 				if first == nil || rec.Until.Before(end) {
 					first, end = nil, rec.Until
 				}
@@ -212,7 +235,7 @@ func (m *model) choices(req ipam.AllocateRequest, s ipam.RangeSet) (own, others 
 }
 
 // allocated records an allocation of the ledger.
-func (m *model) allocated(out ipam.Allocation, requested []netip.Addr) {
+func (m *model) allocated(out ipam.Allocation, req ipam.AllocateRequest) {
 	r := out.Record
 	if old, ok := m.attachments[r.Attachment]; ok && cmp.Equal(old, r, byValue) {
 		return
@@ -223,9 +246,15 @@ func (m *model) allocated(out ipam.Allocation, requested []netip.Addr) {
 		delete(m.attachments, r.Attachment)
 	}
 	for _, a := range out.Addresses {
+		var reservation ipam.Reservation
+		if old := m.addresses[place{r.Tenant, a.Prefix.Addr()}]; isOwn(old, req) {
+			reservation = old.Reservation
+		} else if reserves(req) && req.Pool.UID == "" {
+			reservation = ipam.Reservation{Kind: ipam.OwnerName, Interface: req.Attachment.IfName}
+		}
 		m.addresses[place{r.Tenant, a.Prefix.Addr()}] = ipam.AddressRecord{Pool: r.Pool, PoolUID: r.PoolUID, Tenant: r.Tenant, Address: a.Prefix,
 			Gateway: a.Gateway, State: ipam.Allocated, Attachment: r.Attachment, Owner: r.Owner, MAC: r.MAC, Since: r.Since,
-			Requested: slices.Contains(requested, a.Prefix.Addr())}
+			Requested: slices.Contains(req.Addresses, a.Prefix.Addr()), Reservation: reservation}
 	}
 }
 
@@ -273,7 +302,7 @@ func (m *model) agreeBlocks(t *rapid.T, l *Ledger, p ipam.Pool) {
 				local.Cooldown++
 			}
 			if b.CIDR.IsSingleIP() && (r.State == ipam.Allocated || r.State == ipam.Cooldown && !r.Expired(m.now)) {
-				local.Owner = r.Owner // blocks without a MAC leave it to the plugin
+				local.Owner, local.Reservation = r.Owner, r.Reservation // blocks without a MAC leave it to the plugin
 			}
 			for i, s := range p.RangeSets {
 				if _, usable := s.Find(a); usable && !inUse && !b.Releasing {
@@ -306,10 +335,10 @@ func modelPools(t testing.TB) []ipam.Pool {
 	dual := `[{"subnet":"10.0.0.0/28","rangeStart":"10.0.0.4","rangeEnd":"10.0.0.9"}],[{"subnet":"2001:db8::/125"}]`
 	pools := []ipam.Pool{
 		{}, pool(t, `{"ranges":[[`+v4+`]]}`), pool(t, `{"ranges":[`+dual+`]}`),
-		pool(t, `{"ranges":[[`+v4+`]],"sticky":"preferred","stickyFor":"5m"}`),
-		pool(t, `{"ranges":[`+dual+`],"sticky":"required","stickyFor":"5m"}`),
+		pool(t, `{"ranges":[[`+v4+`]],"sticky":true,"stickyFor":"5m"}`),
+		pool(t, `{"ranges":[`+dual+`],"sticky":true,"stickyFor":"5m"}`),
 		pool(t, `{"ranges":[`+dual+`],"cooldown":"0s"}`),
-		pool(t, `{"ranges":[`+dual+`]}`), pool(t, `{"ranges":[`+dual+`],"sticky":"preferred"}`), pool(t, `{"subnet":"10.0.0.0/28"}`),
+		pool(t, `{"ranges":[`+dual+`]}`), pool(t, `{"ranges":[`+dual+`],"sticky":true}`), pool(t, `{"subnet":"10.0.0.0/28"}`),
 	}
 	for i, name := range []string{"", "lan", "dual", "soft", "strict", "quick", "red", "blue", "pods"} {
 		pools[i].Name = name
@@ -358,7 +387,9 @@ func TestModel(t *testing.T) {
 					Netns:      ipam.Netns{Inode: rapid.Uint64Range(1, 2).Draw(t, "netns")},
 					Shared:     rapid.SampledFrom(shared).Draw(t, "shared"),
 					AgentAsked: rapid.Bool().Draw(t, "claimed"),
-					NewAddress: rapid.Bool().Draw(t, "new address"),
+				}
+				if rapid.IntRange(0, 3).Draw(t, "random name") > 0 {
+					req.Name = req.Owner
 				}
 				if rapid.IntRange(0, 3).Draw(t, "special") == 0 {
 					req.Addresses = rapid.SliceOfN(rapid.SampledFrom(names), 0, 2).Draw(t, "requested")
@@ -470,7 +501,7 @@ func (m *model) tryAllocate(t *rapid.T, l *Ledger, req ipam.AllocateRequest) {
 	if got.Existing != (keeps && !replaced) || !cmp.Equal(got.Previous, old, byValue) && replaced {
 		t.Fatalf("existing %v, previous %+v; had %+v", got.Existing, got.Previous, old)
 	}
-	m.allocated(got, req.Addresses)
+	m.allocated(got, req)
 }
 
 // changeBlock adds, releases or removes a block.

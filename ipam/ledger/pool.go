@@ -184,7 +184,7 @@ func (t *tx) counts(p ipam.Pool, set ipam.RangeSet, taken map[netip.Addr]bool) (
 			n.UsedOutsidePool++
 		case r.State == ipam.Quarantined:
 			n.Quarantined++
-		case r.Reserved:
+		case r.State == ipam.Cooldown && !r.Reservation.IsZero():
 			n.Reserved++
 		case r.State == ipam.Cooldown:
 			n.Cooldown++

@@ -89,7 +89,7 @@ func (l *Ledger) Addresses(ctx context.Context) (out []ipam.AddressRecord, err e
 		out = nil
 		return scanRecords(t, bucketAddress, nil, nil, func(r ipam.AddressRecord) (bool, error) {
 			if r.State == ipam.Cooldown && r.PoolUID != "" {
-				// A new ledger has cooldowns from the audit log, also in blocks that another node may hold by now.
+				// A new ledger has cooldowns from SavedFile, also in blocks that another node may hold by now.
 				if _, claimed, err := t.blockAt(r.Tenant, r.Address.Addr()); err != nil || !claimed {
 					return err == nil, err
 				}

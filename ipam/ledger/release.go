@@ -72,7 +72,7 @@ func (t *tx) releaseAddress(attachment ipam.AttachmentRecord, r ipam.AddressReco
 	if !known {
 		p = ipam.Pool{Name: r.Pool, Cooldown: ipam.DefaultCooldown}
 	}
-	t.log(eventReleased, attachment, a, p, b.CIDR, r.Requested)
+	t.log(eventReleased, attachment, a, r.Requested)
 	if !claimed && (r.PoolUID != "" || r.Tenant != "") || b.Releasing {
 		return t.setAddress(r, ipam.AddressRecord{}) // no cooldown: this ledger allocates no more addresses from the block
 	}
@@ -81,26 +81,29 @@ func (t *tx) releaseAddress(attachment ipam.AttachmentRecord, r ipam.AddressReco
 
 // afterRelease returns the new record of a released address; zero if the address becomes free immediately.
 func afterRelease(p ipam.Pool, r ipam.AddressRecord, req ipam.ReleaseRequest, now time.Time) ipam.AddressRecord {
+	if !p.Sticky {
+		r.Reservation = ipam.Reservation{}
+	}
 	r.Pool, r.PoolUID, r.Since = p.Name, p.UID, now
 	for _, c := range req.Conflicts {
-		if normalize(c.Address) == r.Address.Addr() {
-			r.State, r.Until, r.Reason = ipam.Quarantined, now.Add(quarantine(p)), c.Reason
+		if normalize(c.Address) == r.Address.Addr() && !r.Reservation.Used {
+			r.State, r.Until, r.Reason, r.Reservation = ipam.Quarantined, now.Add(quarantine(p)), c.Reason, ipam.Reservation{}
 			return r
 		}
 	}
-	sticky := p.IsSticky(r.Owner)
-	cooldown := p.CooldownFor(r.Owner)
-	if r.Requested && !sticky {
-		// The container requests the same address when it restarts, and fails if another container has it. So keep the address longer.
-		cooldown = max(cooldown, ipam.DefaultStickyFor)
-	}
-	// After a failed ADD, the address becomes free, unless the pool is sticky or the address was requested: the runtime retries,
-	// and needs the same one.
-	if cooldown <= 0 || req.Rollback && !sticky && !r.Requested {
+	r.State = ipam.Cooldown
+	switch {
+	case !r.Reservation.IsZero():
+		if r.Reservation.Used = r.Reservation.Used || !req.Rollback; p.UID == "" {
+			r.Until = now.Add(max(p.StickyFor, p.Cooldown))
+		}
+	case r.Requested: // the container requests the same address when it restarts, and fails if another container has it
+		r.Until = now.Add(max(p.Cooldown, ipam.LongCooldown))
+	case p.Cooldown <= 0, req.Rollback:
 		return ipam.AddressRecord{}
+	default:
+		r.Until = now.Add(p.Cooldown)
 	}
-	r.State, r.Until = ipam.Cooldown, now.Add(cooldown)
-	r.Reserved = sticky && p.Sticky == ipam.StickyRequired
 	return r
 }
 
@@ -121,7 +124,7 @@ func (l *Ledger) ReleaseAddress(ctx context.Context, r ipam.AddressRecord) error
 		} else if now != r {
 			return fmt.Errorf("address %s: %w", a, ErrChanged)
 		}
-		if r.State != ipam.Allocated {
+		if t.byHand = true; r.State != ipam.Allocated {
 			return t.setAddress(r, ipam.AddressRecord{})
 		}
 		have, _, err := t.attachment(r.Attachment)

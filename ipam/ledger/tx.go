@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"net/netip"
 	"os"
+	"slices"
 	"time"
 
 	"go.etcd.io/bbolt"
@@ -45,7 +46,7 @@ var (
 	// free: tenant, intervals of addresses without a record in claimed blocks that are not releasing. Cluster pools are searched
 	// with it.
 	bucketFree = []byte("free")
-	// until: tenant, end, address -> nothing, for each address in cooldown or quarantine.
+	// until: tenant, end, address -> nothing, for each address whose cooldown or quarantine has an end.
 	bucketUntil = []byte("until")
 	// owner: tenant, owner, address -> nothing, for each address in cooldown.
 	bucketOwner = []byte("owner")
@@ -73,6 +74,10 @@ type tx struct {
 	// full.
 	allocates bool
 	audit     []auditLine
+	// unsaved are the addresses that have changed, for SavedFile. durable: one of them is or was a reservation of a local pool.
+	// byHand is set by ReleaseAddress.
+	unsaved         []ipam.AddressRecord
+	durable, byHand bool
 }
 
 func (l *Ledger) newTx(b *bbolt.Tx) *tx {
@@ -200,6 +205,7 @@ func (t *tx) attachment(a ipam.AttachmentID) (r ipam.AttachmentRecord, found boo
 // setAddress replaces the record old of an address with next, of the same tenant. A zero record stands for a free address. All
 // changes of an address go through setAddress, which also updates the indexes.
 func (t *tx) setAddress(old, next ipam.AddressRecord) error {
+	t.noteChange(old, next)
 	for _, k := range indexKeys(old) {
 		if err := t.del(k.bucket, k.key); err != nil {
 			return err
@@ -256,8 +262,9 @@ func indexKeys(r ipam.AddressRecord) (keys []indexKey) {
 		return nil
 	}
 	a := addrKey(r.Address.Addr())
-	end := append(join(r.Tenant), timeKey(r.Until)...)
-	keys = append(keys, indexKey{bucketUntil, append(end, a...)})
+	if !r.Until.IsZero() {
+		keys = append(keys, indexKey{bucketUntil, slices.Concat(join(r.Tenant), timeKey(r.Until), a)})
+	}
 	if r.State == ipam.Cooldown {
 		keys = append(keys, indexKey{bucketOwner, append(ownerPrefix(r.Tenant, r.Owner, r.Attachment), a...)})
 	}

@@ -28,7 +28,7 @@ import (
 // created.
 //
 // An address that another machine on the network uses is quarantined. Unless it was
-// explicitly requested, the next one is tried.
+// explicitly requested, the next one is tried. One that its owner has had before stays reserved, and the ADD fails.
 func Add(ctx context.Context, req *cni.Request, conf *Config) (*current.Result, error) {
 	c, err := newCall(req, conf)
 	if err != nil {
@@ -56,6 +56,9 @@ func Add(ctx context.Context, req *cni.Request, conf *Config) (*current.Result, 
 		case errors.As(err, &conflict) && c.usesOtherIPAM():
 			// Do not retry: the other IPAM plugin may return the same address again.
 			return nil, fmt.Errorf("%w; exclude it in ipam of type %q", err, c.ipamType)
+		case conflict != nil && c.returned:
+			return nil, fmt.Errorf("%w; the address is reserved for %s; stop the other machine, or give the address up: underlayctl address release %s",
+				err, req.ContainerName(), conflict.conflicts[0].Address)
 		case conflict == nil, len(c.ips) > 0, c.ipamType != BuiltinIPAM:
 			return res, err
 		case n == attempts:
@@ -290,7 +293,7 @@ func (a *attempt) allocate(ctx context.Context) (err error) {
 	req := ipam.AllocateRequest{
 		Attachment: a.id, Shared: a.shared, Owner: a.req.Args.Owner, PodUID: a.req.Args.PodUID, Runtime: client.Runtime(a.req.Path),
 		Netns: ledger.NetnsRef(a.containerNS), ConflictDetectionOff: a.ConflictDetection == DetectOff,
-		NetworkRevision: a.NetworkRevision, VLAN: cmp.Or(a.parent.onDemandVLAN, a.parent.VLAN),
+		Name: a.req.ContainerName(), NetworkRevision: a.NetworkRevision, VLAN: cmp.Or(a.parent.onDemandVLAN, a.parent.VLAN),
 	}
 	if req.Derived, err = a.derived(); err != nil {
 		return err
@@ -363,7 +366,7 @@ func (a *attempt) allocateAddresses(ctx context.Context, req ipam.AllocateReques
 // requestAllocation records the attachment in the ledger, with addresses if req has a pool.
 func (a *attempt) requestAllocation(ctx context.Context, req ipam.AllocateRequest) (err error) {
 	a.allocation, err = a.client.Allocate(ctx, req)
-	a.recorded = err == nil
+	a.recorded, a.returned = err == nil, a.allocation.Returned
 	return err
 }
 

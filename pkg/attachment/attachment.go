@@ -112,6 +112,7 @@ type call struct {
 	ipamType string            // "" for an attachment without addresses
 	ipam     ipam.Config       // with BuiltinIPAM
 	ips      []cni.RequestedIP // explicitly requested
+	returned bool              // ipam.Allocation.Returned of the last attempt
 	// servicesRevision is that of the list in the ledger, with Config.Services.
 	servicesRevision string
 	// AllowedAddresses, AllowedMACs and AllowedEtherTypes, parsed.

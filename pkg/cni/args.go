@@ -1,12 +1,15 @@
 package cni
 
 import (
+	"cmp"
 	"fmt"
 	"net/netip"
 	"slices"
 	"strings"
 
 	"github.com/containernetworking/cni/pkg/types"
+
+	"github.com/underlay-cni/underlay/ipam"
 )
 
 // Args has the values of CNI_ARGS that these plugins use.
@@ -19,6 +22,8 @@ type Args struct {
 	Owner string
 	// PodUID distinguishes the pod from an earlier one of the same name; "" if the runtime passes none.
 	PodUID string
+	// Name of a container that is no pod: the one that podman passes, or the host name that nerdctl does.
+	Name string
 }
 
 // ParseArgs parses "K=V;K=V". A value may contain any character except ";". An
@@ -61,6 +66,8 @@ func ParseArgs(s string) (Args, error) {
 			pod = value
 		case "K8S_POD_UID":
 			a.PodUID = value
+		case "NERDCTL_CNI_DHCP_HOSTNAME":
+			a.Name = value
 		default:
 			if !strings.HasPrefix(key, "K8S_") {
 				unknown = append(unknown, pair)
@@ -72,8 +79,20 @@ func ParseArgs(s string) (Args, error) {
 	}
 	if namespace != "" && pod != "" {
 		a.Owner = namespace + "/" + pod
+	} else if pod != "" {
+		a.Name = pod
 	}
 	return a, nil
+}
+
+// ContainerName returns the name under which the container returns: that of its pod, else its own, else its ID, which ctr takes
+// from the user. It is "" if that name is a random one.
+func (r *Request) ContainerName() string {
+	name := cmp.Or(r.Args.Owner, strings.ReplaceAll(r.Args.Name, "/", "_"), r.ContainerID) // only that of a pod has a slash
+	if ipam.IsGenerated(name) {
+		return ""
+	}
+	return name
 }
 
 // RequestedIP is an address that was explicitly requested.

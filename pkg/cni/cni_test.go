@@ -283,3 +283,24 @@ func TestIfNameIsUTF8(t *testing.T) {
 		}
 	}
 }
+
+func TestContainerName(t *testing.T) {
+	t.Parallel()
+	id := "default-" + strings.Repeat("7a", 32)
+	for _, tt := range []struct{ id, args, want string }{
+		{id, "K8S_POD_NAMESPACE=shop;K8S_POD_NAME=db-0", "shop/db-0"},
+		{id, "K8S_POD_NAMESPACE=shop;K8S_POD_NAME=db-24567", "shop/db-24567"},
+		{id, "K8S_POD_NAMESPACE=shop;K8S_POD_NAME=my-cache", "shop/my-cache"},
+		{id, "K8S_POD_NAMESPACE=shop;K8S_POD_NAME=web-5d8f7c9b4-x2kqz", ""},
+		{id, "K8S_POD_NAME=web", "web"},
+		{id, "NERDCTL_CNI_DHCP_HOSTNAME=shop/db-0", "shop_db-0"},
+		{id, "NERDCTL_CNI_DHCP_HOSTNAME=7a7a7a7a7a7a", ""},
+		{id, "", ""},
+		{"default-web", "", "default-web"},
+	} {
+		args, err := ParseArgs(tt.args)
+		if got := (&Request{ContainerID: tt.id, Args: args}).ContainerName(); got != tt.want || err != nil {
+			t.Errorf("%s: %q, %v; want %q", tt.args, got, err, tt.want)
+		}
+	}
+}

@@ -1,5 +1,5 @@
 // Package controller does what is to be done once in a cluster. It writes the status of pools and networks, allocates VNIs,
-// deletes pools and expired reservations, and releases the blocks of removed nodes. On Kubernetes it runs in
+// deletes pools, ends reservations, and releases the blocks of removed nodes. On Kubernetes it runs in
 // underlay-controller, with package kube. On plain hosts it runs in the agent that leads.
 //
 //   - The process that holds the session "leader" acts. Each write is a compare-and-swap, so a former leader does no harm.
@@ -52,6 +52,8 @@ type Kubernetes interface {
 	SeemsOff(datastore.NodeID) bool
 	// IsOff reports whether a node is known to be switched off, so that no container uses its addresses.
 	IsOff(context.Context, datastore.NodeID) (bool, error)
+	// OrdinalExists reports whether a StatefulSet has the ordinal of a pod, namespace/name. In doubt, it does.
+	OrdinalExists(ctx context.Context, pod string) (bool, error)
 	// Warn records an event about an object.
 	Warn(about datastore.Object, reason, message string)
 }

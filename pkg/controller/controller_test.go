@@ -15,6 +15,7 @@ import (
 	promtest "github.com/prometheus/client_golang/prometheus/testutil"
 	"k8s.io/apimachinery/pkg/api/meta"
 
+	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/ipam/datastore/datastoretest"
 	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
@@ -179,6 +180,8 @@ type fakeKubernetes struct {
 	definitions   map[string]Definitions // unknown if missing
 	seemsOff, off datastore.NodeID
 	events        []string
+	// gone is the ordinal of a StatefulSet that does not exist.
+	gone string
 }
 
 // set calls change, which may read and write the fields.
@@ -214,6 +217,15 @@ func (k *fakeKubernetes) IsOff(_ context.Context, node datastore.NodeID) (bool, 
 	return k.off == node, nil
 }
 
+func (k *fakeKubernetes) OrdinalExists(_ context.Context, pod string) (bool, error) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	return pod != k.gone, nil
+}
+
+// byName is the reservation of a container's name.
+var byName = ipam.Reservation{Kind: ipam.OwnerName, Interface: "eth0"}
+
 func (k *fakeKubernetes) Warn(about datastore.Object, reason, _ string) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -232,7 +244,7 @@ func (f *fixture) wantEvents(want ...string) {
 // TestIdle: a controller sends no request while nothing changes, also with objects that wait for something.
 func TestIdle(t *testing.T) {
 	run(t, func(f *fixture) {
-		pool := f.put(datastore.PoolKind, "lan", lan+", sticky: Preferred")
+		pool := f.put(datastore.PoolKind, "lan", lan+", sticky: true")
 		f.put(datastore.PoolKind, "invalid", "new: 1")
 		deleting := f.put(datastore.PoolKind, "deleting", "ipv4: {ranges: [{subnet: 10.5.0.0/24}]}")
 		f.put(datastore.NetworkKind, "red", "type: Segment, ipam: {pool: deleting}")
@@ -241,7 +253,7 @@ func TestIdle(t *testing.T) {
 		f.must(err)
 		f.node("n1", "host1")
 		f.block(pool, "192.0.2.5", datastore.BlockSpec{Node: "n1", InUse: true})
-		f.block(pool, "192.0.2.6", datastore.BlockSpec{Owner: "default/db"})
+		f.block(pool, "192.0.2.6", datastore.BlockSpec{Reservation: byName, Owner: "default/db"})
 		f.block(pool, "192.0.2.7", datastore.BlockSpec{Node: "removed"})
 		f.start()
 		if requests := f.during(2 * time.Minute); !slices.Contains(requests, "List") {

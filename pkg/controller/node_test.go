@@ -19,13 +19,13 @@ func (f *fixture) session(node string) datastore.Session {
 // TestRemovedNode: the blocks of a node without an endpoint are released ten minutes after its session has ended.
 func TestRemovedNode(t *testing.T) {
 	run(t, func(f *fixture) {
-		pool := f.put(datastore.PoolKind, "lan", lan+", sticky: Required")
+		pool := f.put(datastore.PoolKind, "lan", lan+", sticky: true")
 		f.node("stopped", "")
 		f.put(datastore.NodeKind, "newer", "addresses: none")
 		stopped := f.block(pool, "192.0.2.2", datastore.BlockSpec{Node: "stopped"})
 		newer := f.block(pool, "192.0.2.3", datastore.BlockSpec{Node: "newer"})
 		spare := f.block(pool, "192.0.2.4", datastore.BlockSpec{Node: "removed"})
-		sticky := f.block(pool, "192.0.2.5", datastore.BlockSpec{Node: "removed", Owner: "default/db", InUse: true})
+		sticky := f.block(pool, "192.0.2.5", datastore.BlockSpec{Node: "removed", Reservation: byName, Owner: "default/db", InUse: true})
 		session := f.session("removed")
 		f.start()
 		f.during(time.Hour)

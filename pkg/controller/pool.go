@@ -143,8 +143,8 @@ func count(p datastore.Pool, loaded ipam.Pool, blocks []datastore.Block) (s v1al
 	s.Nodes = int32(len(nodes))
 	var taken []netip.Prefix
 	for _, b := range blocks {
-		// What a node uses of a larger block is known to the node alone. With Required, others do not get a reserved address.
-		if !b.CIDR.IsSingleIP() || b.InUse || loaded.Sticky == ipam.StickyRequired && loaded.IsSticky(b.Owner) {
+		// What a node uses of a larger block is known to the node alone.
+		if !b.CIDR.IsSingleIP() || b.InUse || !b.Reservation.IsZero() {
 			taken = append(taken, b.CIDR)
 		}
 	}

@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/ipam/datastore/datastoretest"
 	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
@@ -60,7 +61,7 @@ func TestPoolConditions(t *testing.T) {
 
 func TestCount(t *testing.T) {
 	t.Parallel()
-	reserved := datastore.BlockSpec{CIDR: netip.MustParsePrefix("192.0.2.9/32"), Owner: "default/web-5d8f"}
+	reserved := datastore.BlockSpec{CIDR: netip.MustParsePrefix("192.0.2.9/32"), Owner: "default/db-0", Reservation: byName}
 	held := datastore.BlockSpec{CIDR: netip.MustParsePrefix("192.0.2.0/26"), Node: "n1"}
 	const small = "ipv4: {ranges: [{subnet: 192.0.2.8/29, gateway: 192.0.2.14}]}"
 	for _, tt := range []struct {
@@ -68,8 +69,7 @@ func TestCount(t *testing.T) {
 		block datastore.BlockSpec
 		free  int64
 	}{
-		{small + ", sticky: Preferred", reserved, 5},
-		{small + ", sticky: Required", reserved, 4},
+		{small + ", sticky: true", reserved, 4},
 		// A quota counts whole blocks, also the addresses that no container can have.
 		{lan + ", mode: Routed, quota: {total: 64}", held, 0},
 		{lan + ", mode: Routed, quota: {total: 127}", held, 0},
@@ -275,9 +275,9 @@ func TestDeletePool(t *testing.T) {
 		}
 		f.node("n1", "")
 		f.put(datastore.PoolKind, "invalid", "new: 1")
-		pool := f.put(datastore.PoolKind, "lan", lan+", sticky: Required")
+		pool := f.put(datastore.PoolKind, "lan", lan+", sticky: true")
 		f.put(datastore.NetworkKind, "red", "type: Segment, ipam: {pool: lan}")
-		reserved := f.block(pool, "192.0.2.6", datastore.BlockSpec{Owner: "default/db"})
+		reserved := f.block(pool, "192.0.2.6", datastore.BlockSpec{Reservation: byName, Owner: "default/db"})
 		f.start()
 		f.during(settle)
 		f.requestDeletion("invalid")
@@ -300,10 +300,10 @@ func TestDeletePool(t *testing.T) {
 // TestReservations: reserved blocks are deleted when their time is over, however many these are.
 func TestReservations(t *testing.T) {
 	run(t, func(f *fixture) {
-		pool := f.put(datastore.PoolKind, "lan", lan+", sticky: Required, stickyFor: 1h")
+		pool := f.put(datastore.PoolKind, "lan", lan+", sticky: true, stickyFor: 1h")
 		var all []datastore.Block
 		for i := range 250 {
-			all = append(all, f.block(pool, fmt.Sprint("192.0.2.", i+1), datastore.BlockSpec{Owner: fmt.Sprint("default/job-", i)}))
+			all = append(all, f.block(pool, fmt.Sprint("192.0.2.", i+1), datastore.BlockSpec{Reservation: byName, Owner: fmt.Sprint("default/job-", i)}))
 		}
 		f.start()
 		f.during(time.Hour - time.Second)
@@ -315,18 +315,45 @@ func TestReservations(t *testing.T) {
 	})
 }
 
+// TestOrdinals: the address of an ordinal is reserved for as long as its StatefulSet has it, whatever stickyFor says, and a
+// node that holds it keeps it. A pool that is no longer sticky has no reservations.
+func TestOrdinals(t *testing.T) {
+	run(t, func(f *fixture) {
+		f.kubernetes = &fakeKubernetes{}
+		f.node("n1", "")
+		pool := f.put(datastore.PoolKind, "lan", lan+", sticky: true, stickyFor: 1h")
+		ordinal := func(name string) ipam.Reservation {
+			return ipam.Reservation{Kind: ipam.OwnerStatefulSet, Interface: name}
+		}
+		stays := f.block(pool, "192.0.2.2", datastore.BlockSpec{Owner: "default/db-0", Reservation: ordinal("net1")})
+		ends := f.block(pool, "192.0.2.3", datastore.BlockSpec{Owner: "default/db-1", Reservation: ordinal("net1")})
+		held := f.block(pool, "192.0.2.4", datastore.BlockSpec{Node: "n1", InUse: true, Owner: "default/db-1", Reservation: ordinal("net2")})
+		f.start()
+		f.during(1000 * time.Hour)
+		f.wantBlock(ends, "reserved")
+		f.kubernetes.set(func() { f.kubernetes.gone = "default/db-1" })
+		f.during(settle)
+		f.wantBlock(stays, "reserved")
+		f.wantBlock(ends, "gone")
+		f.wantBlock(held, "held")
+		f.put(datastore.PoolKind, "lan", lan)
+		f.during(settle)
+		f.wantBlock(stays, "gone")
+	})
+}
+
 // TestPoolGone: the blocks of a pool that is gone do not keep the addresses of a new pool with its name.
 func TestPoolGone(t *testing.T) {
 	run(t, func(f *fixture) {
-		const spec = lan + ", sticky: Required"
+		const spec = lan + ", sticky: true"
 		f.node("n1", "")
 		old := f.put(datastore.PoolKind, "lan", spec)
-		reserved := f.block(old, "192.0.2.2", datastore.BlockSpec{Owner: "default/db"})
+		reserved := f.block(old, "192.0.2.2", datastore.BlockSpec{Reservation: byName, Owner: "default/db"})
 		held := f.block(old, "192.0.2.3", datastore.BlockSpec{Node: "n1", Owner: "default/web", InUse: true})
-		ofRemoved := f.block(old, "192.0.2.4", datastore.BlockSpec{Node: "removed", Owner: "default/mail", InUse: true})
+		ofRemoved := f.block(old, "192.0.2.4", datastore.BlockSpec{Node: "removed", Reservation: byName, Owner: "default/mail", InUse: true})
 		f.must(f.client.Delete(f.Context(), datastore.PoolKind, "lan"))
-		ofNew := f.block(f.put(datastore.PoolKind, "lan", spec), "192.0.2.5", datastore.BlockSpec{Owner: "default/db"})
-		ofInvalid := f.block(f.put(datastore.PoolKind, "newer", "new: 1"), "10.5.0.5", datastore.BlockSpec{Owner: "default/db"})
+		ofNew := f.block(f.put(datastore.PoolKind, "lan", spec), "192.0.2.5", datastore.BlockSpec{Reservation: byName, Owner: "default/db"})
+		ofInvalid := f.block(f.put(datastore.PoolKind, "newer", "new: 1"), "10.5.0.5", datastore.BlockSpec{Reservation: byName, Owner: "default/db"})
 		c, stop := f.start()
 		f.during(settle)
 		f.wantBlock(reserved, "gone")

@@ -12,11 +12,14 @@ import (
 // maxDeletions is how many reservations an action deletes. The rest of the sync waits meanwhile.
 const maxDeletions = 100
 
-// deleteReservations deletes the reserved blocks whose time is over, and those of pools that are gone.
+// deleteReservations deletes the reserved blocks whose owners are gone, and those of pools that are gone.
 func (t *term) deleteReservations(ctx context.Context, c *cluster) {
 	if slices.ContainsFunc(c.blocks, func(b datastore.Block) bool { return b.Node == "" }) {
-		t.try(ctx, "expire reservations", "", func() error {
-			next, err := t.blocks.DeleteExpired(ctx, c.blocks, maxDeletions)
+		t.try(ctx, "end reservations", "", func() error {
+			if t.kubernetes != nil {
+				t.blocks.OrdinalExists = t.kubernetes.OrdinalExists
+			}
+			next, err := t.blocks.EndReservations(ctx, c.blocks, maxDeletions)
 			t.wakeAt(next)
 			return err
 		})

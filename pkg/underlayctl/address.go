@@ -1,6 +1,7 @@
 package underlayctl
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"net/netip"
@@ -64,8 +65,6 @@ type addressView struct {
 	Runtime   string `json:"runtime,omitempty"`
 	// Node that has the address, if it is not this one.
 	Node datastore.NodeID `json:"node,omitempty"`
-	// block is the datastore's record of an address that this node does not have.
-	block datastore.Block
 }
 
 func (a *app) addressShow() *cobra.Command {
@@ -104,6 +103,7 @@ func (a *app) addressShow() *cobra.Command {
 				t.Field("Namespace", netnsText(v.Netns, v.NetnsGone))
 				t.Field("Runtime", v.Runtime)
 				t.Field("Owner", v.Owner)
+				t.Field("Reserved for", v.Reservation.Interface)
 				t.Field("Since", v.Since)
 				t.Field("Until", v.Until)
 			})
@@ -192,16 +192,17 @@ func (a *app) findRemoteAddress(cmd *cobra.Command, pool string, addr netip.Addr
 			if err != nil {
 				return err
 			}
-			if b.Node == a.conf.Node || b.Node != "" && !b.InUse {
+			if b.Node == a.conf.Node && b.Reservation.IsZero() || b.Node != "" && !b.InUse && b.Reservation.IsZero() {
 				continue // it is free: the ledger has no record of it, or it is a spare
 			}
 			if found {
 				return severalPools(cmd, addr, v.Pool, p.Name)
 			}
 			found = true
-			v = addressView{Node: b.Node, block: b, AddressRecord: ipam.AddressRecord{Pool: p.Name, PoolUID: p.UID, Address: netip.PrefixFrom(addr, addr.BitLen()), MAC: b.MAC, Owner: b.Owner}}
+			v = addressView{Node: b.Node, AddressRecord: ipam.AddressRecord{Pool: p.Name, PoolUID: p.UID, Address: netip.PrefixFrom(addr, addr.BitLen()), MAC: b.MAC, Owner: b.Owner,
+				Reservation: b.Reservation}}
 			if b.Node == "" {
-				v.State, v.Reserved, v.Since = ipam.Cooldown, true, b.ReservedAt
+				v.State, v.Since = ipam.Cooldown, b.ReservedAt
 			}
 		}
 		return nil
@@ -293,7 +294,7 @@ func (a *app) addressRelease() *cobra.Command {
 		Short: "Release addresses of containers that are gone, or end a cooldown, quarantine or reservation",
 		Long: `Release addresses of containers that are gone, which then go through the cooldown
 of their pool, or end the cooldown or quarantine of others, which are free at once.
-The command also ends the reservation of an address for its last owner in a cluster pool.`,
+The command also ends the reservation of an address that no container has.`,
 		Example: "  underlayctl address release 192.0.2.10",
 		Args:    cobra.MinimumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -340,20 +341,44 @@ func (a *app) release(cmd *cobra.Command, pool string, addr netip.Addr, force bo
 	}
 	l := client.Host()
 	defer l.Notify()
-	return v.AddressRecord, l.ReleaseAddress(cmd.Context(), v.AddressRecord)
+	if err := l.ReleaseAddress(cmd.Context(), v.AddressRecord); err != nil || v.State != ipam.Cooldown || v.PoolUID == "" || v.Reservation.IsZero() {
+		return v.AddressRecord, err
+	}
+	// The agent would write this, too, but not if the node is switched off now.
+	return v.AddressRecord, a.withDatastore(func(c datastore.Client) error { return endReservation(cmd.Context(), c, v.AddressRecord) })
 }
 
-// releaseReserved deletes the datastore's record of an address that is reserved for its last owner.
+// endReservation removes the reservation from the block of an address that no container uses.
+func endReservation(ctx context.Context, c datastore.Client, r ipam.AddressRecord) error {
+	for {
+		b, err := c.Block(ctx, r.Pool, netip.PrefixFrom(r.Address.Addr(), r.Address.Addr().BitLen()))
+		switch {
+		case errors.Is(err, datastore.ErrNotFound), err == nil && (b.Reservation.IsZero() || b.Owner != r.Owner):
+			return nil
+		case err != nil:
+		case b.Node == "":
+			err = c.DeleteBlock(ctx, b)
+		default:
+			b.Owner, b.Reservation = "", ipam.Reservation{}
+			_, err = c.UpdateBlock(ctx, b)
+		}
+		if !errors.Is(err, datastore.ErrConflict) {
+			return err
+		}
+	}
+}
+
+// releaseReserved ends the reservation of an address that the ledger does not have.
 func (a *app) releaseReserved(cmd *cobra.Command, pool string, addr netip.Addr) (ipam.AddressRecord, error) {
 	v, found, err := a.findRemoteAddress(cmd, pool, addr)
 	switch {
 	case err != nil:
 	case !found:
 		err = fmt.Errorf("address %s is free", addr)
-	case v.Node != "":
+	case v.Node != "" && v.Node != a.conf.Node:
 		err = withHint(fmt.Errorf("address %s belongs to node %s", addr, v.Node), "run this command there")
 	default:
-		err = a.withDatastore(func(c datastore.Client) error { return c.DeleteBlock(cmd.Context(), v.block) })
+		err = a.withDatastore(func(c datastore.Client) error { return endReservation(cmd.Context(), c, v.AddressRecord) })
 	}
 	return v.AddressRecord, err
 }

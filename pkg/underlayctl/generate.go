@@ -92,7 +92,7 @@ type ipamConf struct {
 	Pool   string        `json:"pool,omitempty"`
 	Ranges [][]rangeConf `json:"ranges,omitempty"`
 	Routes []routeConf   `json:"routes,omitzero"` // an empty list: none of the pool's
-	Sticky string        `json:"sticky,omitempty"`
+	Sticky bool          `json:"sticky,omitempty"`
 }
 
 type rangeConf struct {
@@ -490,7 +490,7 @@ func printNetAttachDef(w io.Writer, l netConfList, _ string) (notes []string, er
 	if p.IPAM.Pool != "" {
 		p.IPAM.Routes = []routeConf{}
 	} else {
-		p.IPAM.Sticky = "preferred"
+		p.IPAM.Sticky = true
 		notes = append(notes, "every node allocates the same addresses: if several nodes run such pods, use a cluster pool (--pool)")
 	}
 	l.Plugins = []pluginConf{p}

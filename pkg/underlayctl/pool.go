@@ -246,8 +246,8 @@ block size never change. For other pools, and for changes, see: underlayctl appl
 	f.StringVar((*string)(&s.Mode), "mode", string(v1alpha1.PoolFlat), "`mode`: Flat, any address on any node; or Routed, whole blocks on a node")
 	f.StringVar((*string)(&s.Tenant), "tenant", "", "`name` of the tenant, only for a network that is separate at layer 2 (default none)")
 	f.Int32Var(&flags.blockSize, "block-size", 0, "prefix `length` of blocks (default 32 or 128 in a Flat pool, 26 or 122 in a Routed one)")
-	f.StringVar((*string)(&s.Sticky), "sticky", "", "keep released addresses for their owner: `Preferred`, or Required, even if nothing else is free")
-	f.StringVar((*string)(&s.StickyFor), "sticky-for", "", "`duration` of that (default 24h)")
+	f.BoolVar(&s.Sticky, "sticky", false, "reserve addresses for the pods of StatefulSets, and for the names of other containers")
+	f.StringVar((*string)(&s.StickyFor), "sticky-for", "", "`duration` for which the name of a container that has ended keeps them (default 24h)")
 	f.Int64Var(&s.Quota.Total, "quota", 0, "highest `number` of addresses that all nodes together may hold (default no limit)")
 	return c
 }

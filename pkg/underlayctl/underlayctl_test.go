@@ -132,7 +132,8 @@ func seed(ctx context.Context, c datastore.Client) error {
 	err4 := c.SetNode(ctx, "id-1", datastore.NodeSpec{Hostname: "n4", Addresses: []netip.Addr{netip.MustParseAddr("192.0.2.4")}})
 	err := c.SetNode(ctx, "id-2", datastore.NodeSpec{Hostname: "n2", Addresses: []netip.Addr{netip.MustParseAddr("192.0.2.2")}})
 	for _, s := range []datastore.BlockSpec{
-		{Pool: "pods", CIDR: netip.MustParsePrefix("10.5.0.64/26"), InUse: true}, {Pool: "lan", CIDR: netip.MustParsePrefix("10.6.0.100/32"), Owner: "ns/db", InUse: true, MAC: "02:00:00:00:00:07"},
+		{Pool: "pods", CIDR: netip.MustParsePrefix("10.5.0.64/26"), InUse: true}, {Pool: "lan", CIDR: netip.MustParsePrefix("10.6.0.100/32"), Owner: "ns/db", InUse: true,
+			Reservation: ipam.Reservation{Kind: ipam.OwnerName, Interface: "eth0"}, MAC: "02:00:00:00:00:07"},
 		{Pool: "lan", CIDR: netip.MustParsePrefix("10.6.0.101/32")},
 	} {
 		p, perr := c.Pool(ctx, s.Pool)

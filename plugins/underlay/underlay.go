@@ -59,6 +59,7 @@ func add(ctx context.Context, req *cni.Request, conf *cni.NetConf) (*current.Res
 		cfg.ClusterPool = choice.Pool
 	}
 	r := ipam.AllocateRequest{Attachment: attachmentOf(req, conf), Owner: req.Args.Owner, PodUID: req.Args.PodUID, Runtime: client.Runtime(req.Path), Netns: ledger.NetnsRefAt(req.Netns)}
+	r.Name = req.ContainerName()
 	r.SetPool(cfg)
 	for _, ip := range ips {
 		r.Addresses, r.Paths = append(r.Addresses, ip.Addr), append(r.Paths, ip.Path)

@@ -18,5 +18,3 @@ spec:
   routes:
     - dst: 0.0.0.0/0
     - dst: "::/0"
-  sticky: Preferred
-  stickyFor: 24h

@@ -36,7 +36,7 @@ spec:
                 }
               ]
             ],
-            "sticky": "preferred"
+            "sticky": true
           }
         }
       ]

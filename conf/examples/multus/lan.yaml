@@ -37,7 +37,7 @@ spec:
                 }
               ]
             ],
-            "sticky": "preferred"
+            "sticky": true
           }
         }
       ]

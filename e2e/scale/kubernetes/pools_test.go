@@ -37,7 +37,7 @@ func (c *cluster) fullPool(t *testing.T) {
 		{name: "plain"},
 		{name: "total", quota: keys{"total": c.pools[full].size - 1}},
 		{name: "namespace", quota: keys{"total": nil, "perNamespace": 1000}},
-		{name: "owner", sticky: "Preferred"},
+		{name: "owner", sticky: true},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			must(t, c.call(t, "PATCH", ourAPI+"ippools/"+full, keys{"spec": keys{"quota": tt.quota, "sticky": tt.sticky}}, nil))

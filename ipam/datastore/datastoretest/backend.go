@@ -403,7 +403,8 @@ func deletePool(ctx context.Context, t *testing.T, db Database) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := c.CreateBlock(ctx, datastore.BlockSpec{Pool: p.UID, PoolName: p.Name, CIDR: netip.MustParsePrefix("10.5.0.6/32"), Owner: "default/db", ReservedAt: time.Now()}); err != nil {
+	if _, err := c.CreateBlock(ctx, datastore.BlockSpec{Pool: p.UID, PoolName: p.Name, CIDR: netip.MustParsePrefix("10.5.0.6/32"), Owner: "default/db",
+		Reservation: ipam.Reservation{Kind: ipam.OwnerName, Interface: "eth0"}, ReservedAt: time.Now()}); err != nil {
 		t.Fatal(err)
 	}
 	if left, err := c.DeletePool(ctx, "pods"); left != 1 || err != nil {

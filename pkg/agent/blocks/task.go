@@ -374,7 +374,9 @@ func (t *Task) Claim(ctx context.Context, q client.Claim) (err error) {
 	}()
 	var last error
 	for {
-		err := t.claim(ctx, q)
+		awaited := new(block.RemoteAddressError)
+		errors.As(last, &awaited)
+		err := t.claim(ctx, q, awaited.Addr)
 		if retry := (*block.RetryError)(nil); !errors.As(err, &retry) || t.isAway() {
 			return err
 		}
@@ -398,7 +400,8 @@ func (t *Task) isAway() bool {
 	return t.err != nil && !errors.Is(t.err, datastore.ErrSessionExists) && time.Since(t.errSince) > claimPatience
 }
 
-func (t *Task) claim(ctx context.Context, q client.Claim) error {
+// claim makes one attempt. awaits is that of block.Request.
+func (t *Task) claim(ctx context.Context, q client.Claim, awaits netip.Addr) error {
 	if err := t.Err(); err != nil {
 		err = fmt.Errorf("pool %q: not connected to the datastore: %w", q.Pool, err)
 		if _, lerr := t.Ledger.ClusterPool(ctx, q.Pool); lerr != nil && t.wasMember.Load() {
@@ -414,7 +417,9 @@ func (t *Task) claim(ctx context.Context, q client.Claim) error {
 			if err := t.checkRequested(p, q.Addresses); err != nil {
 				return err
 			}
-			return t.manager.Claim(ctx, block.Request{Pool: uid, Addresses: q.Addresses, Owner: q.Owner, Fallback: q.Fallback})
+			derived := ipam.AllocateRequest{Pool: p.Pool, Attachment: ipam.AttachmentID{Network: q.Network}, MACPrefix: q.MACPrefix}
+			return t.manager.Claim(ctx, block.Request{Pool: uid, Addresses: q.Addresses, Owner: q.Owner, Fallback: q.Fallback,
+				Reservation: q.Reservation, MAC: derived.MACFor, Awaits: awaits})
 		}
 	}
 	invalid := func(msg string) error {

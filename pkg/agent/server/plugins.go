@@ -49,12 +49,16 @@ type Pods interface {
 	ChoosePool(ctx context.Context, pod, uid, own string) (client.Choice, error)
 	// PodNetworks returns the secondary networks of a pod.
 	PodNetworks(ctx context.Context, pod, uid string) ([]client.PodNetwork, error)
+	// OwnerKind returns the kind of owner that a pod stands for; "" if it reserves nothing.
+	OwnerKind(ctx context.Context, pod, uid string) (ipam.OwnerKind, error)
+	// CheckRequested returns an error if the owner of a claim is a pod that may not request its addresses.
+	CheckRequested(ctx context.Context, q client.Claim) error
 }
 
 // Plugins is the agent's side of package ipam/client: the one socket by which plugins reach the agent.
 //
 // A plugin allocates from the ledger by itself. It asks the agent for a claim only when the ledger has no address left of a cluster pool, or only
-// addresses in cooldown, or if the pool is sticky.
+// addresses in cooldown, or for a reservation.
 type Plugins struct {
 	RunDir string
 	State  *state.Store
@@ -140,7 +144,16 @@ func (s Plugins) handle(ctx context.Context, q client.Request) (r client.Respons
 	case q.Claim != nil && s.Claimer == nil:
 		err = ipam.FieldErrorf("ipam.pool", `%q: the agent of this node has no datastore; set "datastore" in underlayd.json`, q.Claim.Pool)
 	case q.Claim != nil:
-		err = s.Claimer.Claim(ctx, *q.Claim)
+		if s.Pods != nil {
+			err = s.Pods.CheckRequested(ctx, *q.Claim)
+		}
+		if err == nil {
+			err = s.Claimer.Claim(ctx, *q.Claim)
+		}
+	case q.OwnerKind != nil && s.Pods == nil:
+		r.OwnerKind = ipam.OwnerName
+	case q.OwnerKind != nil:
+		r.OwnerKind, err = s.Pods.OwnerKind(ctx, q.OwnerKind.Name, q.OwnerKind.UID)
 	case q.Count != nil && s.Counter == nil:
 		err = errors.New("the agent of this node has no datastore")
 	case q.Count != nil:

@@ -86,6 +86,51 @@ func (pods) PodNetworks(_ context.Context, pod, uid string) ([]client.PodNetwork
 	return []client.PodNetwork{{Name: pod + " " + uid}}, nil
 }
 
+func (pods) OwnerKind(_ context.Context, pod, _ string) (ipam.OwnerKind, error) {
+	return map[string]ipam.OwnerKind{"ns/db-0": ipam.OwnerStatefulSet}[pod], nil
+}
+
+func (pods) CheckRequested(_ context.Context, q client.Claim) error {
+	if len(q.Addresses) > 0 && q.Owner == "ns/greedy" {
+		return errors.New("not requestable")
+	}
+	return nil
+}
+
+// claimRecorder is a Claimer that claims nothing.
+type claimRecorder chan client.Claim
+
+func (c claimRecorder) Claim(_ context.Context, q client.Claim) error {
+	c <- q
+	return errors.New("claimed")
+}
+
+// TestOwners: only the pod of a StatefulSet claims a reservation, and no pod claims an address that it may not request.
+func TestOwners(t *testing.T) {
+	t.Parallel()
+	claims := make(claimRecorder, 1)
+	_, l := newPlugins(t, claims)
+	conf, err := ipam.Load([]byte(`{"subnet": "10.9.0.0/24", "sticky": true}`), "red", nil)
+	conf.Pool.UID = "uid"
+	must(t, errors.Join(err, l.SetPools(t.Context(), []ipam.Pool{conf.Pool})))
+	req := ipam.AllocateRequest{Attachment: ipam.AttachmentID{Network: "lan", ContainerID: "a", IfName: "net1"}, ClusterPool: "red"}
+	for name, want := range map[string]ipam.Reservation{
+		"ns/db-0": {Kind: ipam.OwnerStatefulSet, Interface: "net1"}, "ns/bare": {}, "box": {Kind: ipam.OwnerName, Interface: "net1"},
+	} {
+		req.Owner, req.Name = name, name
+		if _, err := l.Allocate(t.Context(), req); len(claims) == 0 {
+			t.Fatalf("%s: %v", name, err)
+		}
+		if q := <-claims; q.Reservation != want || q.Owner != name {
+			t.Errorf("%s claims %+v", name, q)
+		}
+	}
+	req.Owner, req.Name, req.Addresses = "ns/greedy", "", []netip.Addr{netip.MustParseAddr("10.9.0.5")}
+	if _, err := l.Allocate(t.Context(), req); err == nil || !strings.Contains(err.Error(), "not requestable") || len(claims) > 0 {
+		t.Errorf("a refused request: %v", err)
+	}
+}
+
 // TestWaitNetwork: an ADD that waits goes on when the network becomes ready.
 func TestWaitNetwork(t *testing.T) {
 	t.Parallel()

@@ -46,7 +46,7 @@ func TestTopology(t *testing.T) {
 		c.Claim("pods", "10.5.0.0/26", "n1")
 		c.Claim("pods", "192.0.2.0/26", "n2") // no longer in the pool
 		reserved := c.Claim("pods", "10.5.1.9/32", "n2")
-		reserved.Node, reserved.Owner = "", "ns/pod"
+		reserved.Node, reserved.Owner, reserved.Reservation = "", "ns/pod", ipam.Reservation{Kind: ipam.OwnerName, Interface: "eth0"}
 		_, err := c.UpdateBlock(t.Context(), reserved)
 		must(t, err)
 		var lists atomic.Int32 // the first is that of this node's blocks

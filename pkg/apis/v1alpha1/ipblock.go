@@ -21,6 +21,7 @@ const PoolLabel = Group + "/pool"
 // +kubebuilder:printcolumn:name=Node,type=string,JSONPath=`.spec.node`
 // +kubebuilder:printcolumn:name=In use,type=boolean,JSONPath=`.spec.inUse`
 // +kubebuilder:printcolumn:name=Owner,type=string,JSONPath=`.spec.owner`
+// +kubebuilder:printcolumn:name=Reserved,type=string,JSONPath=`.spec.reservation.interface`,priority=1
 // +kubebuilder:printcolumn:name=MAC,type=string,JSONPath=`.spec.mac`,priority=1
 // +kubebuilder:printcolumn:name=Age,type=date,JSONPath=`.metadata.creationTimestamp`
 type IPBlock struct {
@@ -42,7 +43,8 @@ type IPBlockList struct {
 
 // IPBlockSpec says who has a block.
 //
-// +kubebuilder:validation:XValidation:rule="has(self.node) || has(self.owner)",fieldPath=".node",reason=FieldValueRequired,message="a block has a node, or is reserved for an owner"
+// +kubebuilder:validation:XValidation:rule="has(self.node) || has(self.reservation)",fieldPath=".node",reason=FieldValueRequired,message="a block has a node, or is reserved for an owner"
+// +kubebuilder:validation:XValidation:rule="!has(self.reservation) || has(self.owner)",fieldPath=".owner",reason=FieldValueRequired,message="a reservation needs an owner"
 type IPBlockSpec struct {
 	// Pool is the name of the IPPool.
 	Pool Name `json:"pool"`
@@ -80,7 +82,11 @@ type IPBlockSpec struct {
 	// +optional
 	MAC MAC `json:"mac,omitempty"`
 
-	// ReservedAt is when the block was reserved for its owner.
+	// Reservation keeps the address for the owner, also while no node holds the block.
+	// +optional
+	Reservation *Reservation `json:"reservation,omitempty"`
+
+	// ReservedAt is when a node last released the block, which has been only reserved since.
 	// +optional
 	ReservedAt *metav1.MicroTime `json:"reservedAt,omitempty"`
 
@@ -88,4 +94,25 @@ type IPBlockSpec struct {
 	// address. A node that uses the block clears the field.
 	// +optional
 	ReleaseRequestedAt *metav1.MicroTime `json:"releaseRequestedAt,omitempty"`
+}
+
+// Reservation ties an address to one interface of its owner.
+type Reservation struct {
+	// Kind of the owner. StatefulSet is an ordinal of a StatefulSet, named as its pod: the controller ends the reservation when
+	// the StatefulSet no longer has that ordinal. Name is the name of a container: it does so after stickyFor of the pool.
+	// +kubebuilder:validation:Enum=StatefulSet;Name
+	Kind string `json:"kind"`
+
+	// Interface is the name of the interface in the container.
+	// +kubebuilder:validation:MinLength=1
+	Interface string `json:"interface"`
+
+	// MAC that the interface gets, unless it requests or inherits one.
+	// +optional
+	MAC MAC `json:"mac,omitempty"`
+
+	// Used is true once a container of the owner has ended that had the address. Before, the owner gets another address if
+	// conflict detection finds this one in use.
+	// +optional
+	Used bool `json:"used,omitempty"`
 }

@@ -47,8 +47,8 @@ type IPPoolList struct {
 // +kubebuilder:validation:XValidation:rule="self.mode != 'Routed' || self.?blockSize.?ipv4.orValue(0) <= 30 && self.?blockSize.?ipv6.orValue(0) <= 126",fieldPath=".blockSize",message="a block of a Routed pool needs room for a gateway: at most 30 for ipv4, and 126 for ipv6"
 // +kubebuilder:validation:XValidation:rule="self.mode != 'Routed' || !has(self.ipv4) || self.ipv4.ranges.all(r, !has(r.gateway))",fieldPath=".ipv4.ranges",message="each block of a Routed pool has a gateway of its own; remove gateway"
 // +kubebuilder:validation:XValidation:rule="self.mode != 'Routed' || !has(self.ipv6) || self.ipv6.ranges.all(r, !has(r.gateway))",fieldPath=".ipv6.ranges",message="each block of a Routed pool has a gateway of its own; remove gateway"
-// +kubebuilder:validation:XValidation:rule="!has(self.sticky) || self.mode == 'Flat' && self.?blockSize.?ipv4.orValue(32) == 32 && self.?blockSize.?ipv6.orValue(128) == 128",fieldPath=".sticky",message="an address can follow its owner only in a Flat pool without blockSize"
-// +kubebuilder:validation:XValidation:rule="!has(self.stickyFor) || has(self.sticky)",fieldPath=".stickyFor",message="needs sticky"
+// +kubebuilder:validation:XValidation:rule="!self.?sticky.orValue(false) || self.mode == 'Flat' && self.?blockSize.?ipv4.orValue(32) == 32 && self.?blockSize.?ipv6.orValue(128) == 128",fieldPath=".sticky",message="an address can follow its owner only in a Flat pool without blockSize"
+// +kubebuilder:validation:XValidation:rule="!has(self.stickyFor) || self.?sticky.orValue(false)",fieldPath=".stickyFor",message="needs sticky"
 // +kubebuilder:validation:XValidation:rule="self.mode != 'Routed' || !has(self.ipv4) || self.ipv4.ranges.all(r, !has(r.vlan))",fieldPath=".ipv4.ranges",message="the containers of a Routed pool are in no VLAN of their own; remove vlan"
 // +kubebuilder:validation:XValidation:rule="self.mode != 'Routed' || !has(self.ipv6) || self.ipv6.ranges.all(r, !has(r.vlan))",fieldPath=".ipv6.ranges",message="the containers of a Routed pool are in no VLAN of their own; remove vlan"
 // +kubebuilder:validation:XValidation:rule="!self.?quota.?perNamespace.hasValue() || self.mode == 'Flat' && self.?blockSize.?ipv4.orValue(32) == 32 && self.?blockSize.?ipv6.orValue(128) == 128",fieldPath=".quota.perNamespace",message="the cluster knows the pod of each address only in a Flat pool without blockSize; limit the pods by a ResourceQuota instead"
@@ -86,13 +86,23 @@ type IPPoolSpec struct {
 	// +optional
 	BlockSize BlockSize `json:"blockSize,omitzero"`
 
-	// Sticky reserves a released address for its owner, the pod, on whatever node that starts next.
+	// Sticky reserves address and MAC address of each interface for its owner, on whatever node that starts next. On Kubernetes,
+	// an owner is an ordinal of a StatefulSet, for as long as the StatefulSet has it; other pods reserve nothing. Elsewhere, it is
+	// the name of a container.
 	// +optional
-	Sticky Sticky `json:"sticky,omitempty"`
+	Sticky bool `json:"sticky,omitempty"`
 
-	// StickyFor is how long an address is reserved. With sticky, the default is 24h.
+	// StickyFor is how long an address stays reserved for the name of a container that has ended. It does not apply to
+	// StatefulSets. With sticky, the default is 24h.
 	// +optional
 	StickyFor Duration `json:"stickyFor,omitempty"`
+
+	// Requestable lists the addresses outside of start and end of the ranges that pods of Kubernetes may request. Without it,
+	// they may request only addresses of the ranges.
+	// +kubebuilder:validation:MaxItems=256
+	// +listType=atomic
+	// +optional
+	Requestable []Requestable `json:"requestable,omitempty"`
 
 	// Cooldown is how long a released address is not used again, if others are free.
 	// +kubebuilder:default="30s"
@@ -127,18 +137,19 @@ const (
 	PoolRouted PoolMode = "Routed"
 )
 
-// Sticky says when others get an address that is reserved.
-//
-// +kubebuilder:validation:Enum=Preferred;Required
-type Sticky string
+// Requestable says which namespaces may request some addresses.
+type Requestable struct {
+	// Addresses in the subnets of the pool: addresses, prefixes, and intervals such as 192.0.2.50-192.0.2.59.
+	// +kubebuilder:validation:MinItems=1
+	// +kubebuilder:validation:MaxItems=256
+	// +kubebuilder:validation:items:MaxLength=91
+	// +kubebuilder:validation:items:Pattern=`^[0-9a-fA-F]*[.:][0-9a-fA-F.:]+(/[0-9]{1,3}|-[0-9a-fA-F.:]+)?$`
+	// +listType=atomic
+	Addresses []string `json:"addresses"`
 
-const (
-	// StickyPreferred: others get the address if the pool has no free one.
-	StickyPreferred Sticky = "Preferred"
-	// StickyRequired: others get the address only after stickyFor. It is for owners whose names return, as in a
-	// StatefulSet: each pod of a Deployment or a Job would reserve another address.
-	StickyRequired Sticky = "Required"
-)
+	// NamespaceSelector selects the namespaces whose pods may request them; {} selects all.
+	NamespaceSelector metav1.LabelSelector `json:"namespaceSelector"`
+}
 
 // Addresses are those of one family.
 type Addresses struct {
@@ -276,7 +287,7 @@ type IPPoolStatus struct {
 	Usable int64 `json:"usable"`
 
 	// Free is how many of these are unused. Addresses in blocks of more than one address count as used, and so do reserved
-	// ones if sticky is Required.
+	// ones.
 	// +optional
 	Free int64 `json:"free"`
 

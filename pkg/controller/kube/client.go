@@ -6,6 +6,7 @@ import (
 	"fmt"
 
 	nad "github.com/k8snetworkplumbingwg/network-attachment-definition-client/pkg/apis/k8s.cni.cncf.io/v1"
+	appsv1 "k8s.io/api/apps/v1"
 	coordinationv1 "k8s.io/api/coordination/v1"
 	corev1 "k8s.io/api/core/v1"
 	networkingv1 "k8s.io/api/networking/v1"
@@ -48,6 +49,7 @@ type Client struct {
 	kubeletLeases resource[*coordinationv1.Lease, *coordinationv1.LeaseList]
 	events        func(namespace string) resource[*corev1.Event, *corev1.EventList]
 	definitions   func(namespace string) resource[*definition, *definitionList]
+	statefulSets  func(namespace string) resource[*appsv1.StatefulSet, *appsv1.StatefulSetList]
 	// dynamic and metadata are for package kubepolicy.
 	dynamic  dynamic.Interface
 	metadata metadata.Interface
@@ -56,7 +58,8 @@ type Client struct {
 // NewClient returns a Client, which connects at the first request.
 func NewClient(conf *rest.Config) (*Client, error) {
 	scheme := runtime.NewScheme()
-	err := errors.Join(corev1.AddToScheme(scheme), coordinationv1.AddToScheme(scheme), networkingv1.AddToScheme(scheme), nad.AddToScheme(scheme))
+	err := errors.Join(appsv1.AddToScheme(scheme), corev1.AddToScheme(scheme), coordinationv1.AddToScheme(scheme),
+		networkingv1.AddToScheme(scheme), nad.AddToScheme(scheme))
 	group := func(path string, version schema.GroupVersion) rest.Interface {
 		c := rest.CopyConfig(conf)
 		c.APIPath, c.GroupVersion, c.NegotiatedSerializer = path, &version, serializer.NewCodecFactory(scheme).WithoutConversion()
@@ -66,6 +69,7 @@ func NewClient(conf *rest.Config) (*Client, error) {
 	}
 	core, npwg := group("/api", corev1.SchemeGroupVersion), group("/apis", nad.SchemeGroupVersion)
 	networking, coordination := group("/apis", networkingv1.SchemeGroupVersion), group("/apis", coordinationv1.SchemeGroupVersion)
+	apps := group("/apis", appsv1.SchemeGroupVersion)
 	objects, objectsErr := dynamic.NewForConfig(conf)
 	meta, metaErr := metadata.NewForConfig(conf)
 	if err := errors.Join(err, objectsErr, metaErr); err != nil {
@@ -84,6 +88,10 @@ func NewClient(conf *rest.Config) (*Client, error) {
 		serviceCIDRs: gentype.NewClientWithList("servicecidrs", networking, codec, "", empty[networkingv1.ServiceCIDR], empty[networkingv1.ServiceCIDRList]),
 		kubeletLeases: gentype.NewClientWithList("leases", coordination, codec, corev1.NamespaceNodeLease,
 			empty[coordinationv1.Lease], empty[coordinationv1.LeaseList]),
+		statefulSets: func(namespace string) resource[*appsv1.StatefulSet, *appsv1.StatefulSetList] {
+			return gentype.NewClientWithList("statefulsets", apps, codec, namespace, empty[appsv1.StatefulSet], empty[appsv1.StatefulSetList],
+				gentype.PrefersProtobuf[*appsv1.StatefulSet]())
+		},
 		events: func(namespace string) resource[*corev1.Event, *corev1.EventList] {
 			return gentype.NewClientWithList("events", core, codec, namespace, empty[corev1.Event], empty[corev1.EventList])
 		},

@@ -28,6 +28,7 @@ type cluster struct {
 	*definitions
 	*serviceAddresses
 	*Nodes
+	*owners
 	changed func()
 	client  *Client
 
@@ -42,6 +43,7 @@ func New(client *Client, nodes *Nodes, log *slog.Logger) func(changed func()) co
 	return func(changed func()) controller.Kubernetes {
 		c := &cluster{definitions: newDefinitions(client, log, changed), client: client, Nodes: nodes,
 			serviceAddresses: newServiceAddresses(client, changed), changed: changed, broadcaster: record.NewBroadcaster(), records: make(chan struct{})}
+		c.owners = newOwners(client, changed)
 		c.recorder = c.broadcaster.NewRecorder(runtime.NewScheme(), corev1.EventSource{Component: "underlay-controller"})
 		nodes.changed.Store(&changed)
 		return c
@@ -62,6 +64,7 @@ func (c *cluster) Run(ctx context.Context) {
 		}
 	})
 	running.Go(func() { c.definitions.run(ctx) })
+	running.Go(func() { c.owners.run(ctx, c.changed) })
 	running.Wait()
 }
 

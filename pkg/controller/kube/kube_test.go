@@ -14,6 +14,7 @@ import (
 	"time"
 
 	nad "github.com/k8snetworkplumbingwg/network-attachment-definition-client/pkg/apis/k8s.cni.cncf.io/v1"
+	appsv1 "k8s.io/api/apps/v1"
 	coordinationv1 "k8s.io/api/coordination/v1"
 	corev1 "k8s.io/api/core/v1"
 	networkingv1 "k8s.io/api/networking/v1"
@@ -79,7 +80,8 @@ func run(t *testing.T, test func(f *fixture)) {
 	synctest.Test(t, func(t *testing.T) {
 		scheme := runtime.NewScheme()
 		f := &fixture{T: t, api: &clienttesting.Fake{}, store: datastore.Client{Backend: datastoretest.NewFake()}}
-		f.must(nil, errors.Join(corev1.AddToScheme(scheme), coordinationv1.AddToScheme(scheme), networkingv1.AddToScheme(scheme), nad.AddToScheme(scheme)))
+		f.must(nil, errors.Join(appsv1.AddToScheme(scheme), corev1.AddToScheme(scheme), coordinationv1.AddToScheme(scheme),
+			networkingv1.AddToScheme(scheme), nad.AddToScheme(scheme)))
 		tracker := clienttesting.NewObjectTracker(scheme, serializer.NewCodecFactory(scheme).UniversalDecoder())
 		f.api.AddReactor("*", "*", clienttesting.ObjectReaction(tracker))
 		f.api.AddWatchReactor("*", func(a clienttesting.Action) (bool, watch.Interface, error) {
@@ -95,6 +97,10 @@ func run(t *testing.T, test func(f *fixture)) {
 				func(l *networkingv1.ServiceCIDRList) *[]networkingv1.ServiceCIDR { return &l.Items }),
 			kubeletLeases: newFake(f.api, coordinationv1.SchemeGroupVersion.WithResource("leases"), "Lease", corev1.NamespaceNodeLease,
 				func(l *coordinationv1.LeaseList) *[]coordinationv1.Lease { return &l.Items }),
+			statefulSets: func(namespace string) resource[*appsv1.StatefulSet, *appsv1.StatefulSetList] {
+				return newFake(f.api, appsv1.SchemeGroupVersion.WithResource("statefulsets"), "StatefulSet", namespace,
+					func(l *appsv1.StatefulSetList) *[]appsv1.StatefulSet { return &l.Items })
+			},
 			events: func(namespace string) resource[*corev1.Event, *corev1.EventList] {
 				return newFake(f.api, core("events"), "Event", namespace, func(l *corev1.EventList) *[]corev1.Event { return &l.Items })
 			},

@@ -379,6 +379,10 @@ spec:
     - jsonPath: .spec.owner
       name: Owner
       type: string
+    - jsonPath: .spec.reservation.interface
+      name: Reserved
+      priority: 1
+      type: string
     - jsonPath: .spec.mac
       name: MAC
       priority: 1
@@ -463,8 +467,39 @@ spec:
                   address. A node that uses the block clears the field.
                 format: date-time
                 type: string
+              reservation:
+                description: Reservation keeps the address for the owner, also while
+                  no node holds the block.
+                properties:
+                  interface:
+                    description: Interface is the name of the interface in the container.
+                    minLength: 1
+                    type: string
+                  kind:
+                    description: |-
+                      Kind of the owner. StatefulSet is an ordinal of a StatefulSet, named as its pod: the controller ends the reservation when
+                      the StatefulSet no longer has that ordinal. Name is the name of a container: it does so after stickyFor of the pool.
+                    enum:
+                    - StatefulSet
+                    - Name
+                    type: string
+                  mac:
+                    description: MAC that the interface gets, unless it requests or
+                      inherits one.
+                    pattern: ^[0-9a-fA-F]{2}(:[0-9a-fA-F]{2}){5}$
+                    type: string
+                  used:
+                    description: |-
+                      Used is true once a container of the owner has ended that had the address. Before, the owner gets another address if
+                      conflict detection finds this one in use.
+                    type: boolean
+                required:
+                - interface
+                - kind
+                type: object
               reservedAt:
-                description: ReservedAt is when the block was reserved for its owner.
+                description: ReservedAt is when a node last released the block, which
+                  has been only reserved since.
                 format: date-time
                 type: string
             required:
@@ -476,7 +511,11 @@ spec:
             - fieldPath: .node
               message: a block has a node, or is reserved for an owner
               reason: FieldValueRequired
-              rule: has(self.node) || has(self.owner)
+              rule: has(self.node) || has(self.reservation)
+            - fieldPath: .owner
+              message: a reservation needs an owner
+              reason: FieldValueRequired
+              rule: '!has(self.reservation) || has(self.owner)'
         required:
         - spec
         type: object
@@ -963,6 +1002,79 @@ spec:
                     minimum: 1
                     type: integer
                 type: object
+              requestable:
+                description: |-
+                  Requestable lists the addresses outside of start and end of the ranges that pods of Kubernetes may request. Without it,
+                  they may request only addresses of the ranges.
+                items:
+                  description: Requestable says which namespaces may request some
+                    addresses.
+                  properties:
+                    addresses:
+                      description: 'Addresses in the subnets of the pool: addresses,
+                        prefixes, and intervals such as 192.0.2.50-192.0.2.59.'
+                      items:
+                        maxLength: 91
+                        pattern: ^[0-9a-fA-F]*[.:][0-9a-fA-F.:]+(/[0-9]{1,3}|-[0-9a-fA-F.:]+)?$
+                        type: string
+                      maxItems: 256
+                      minItems: 1
+                      type: array
+                      x-kubernetes-list-type: atomic
+                    namespaceSelector:
+                      description: NamespaceSelector selects the namespaces whose
+                        pods may request them; {} selects all.
+                      properties:
+                        matchExpressions:
+                          description: matchExpressions is a list of label selector
+                            requirements. The requirements are ANDed.
+                          items:
+                            description: |-
+                              A label selector requirement is a selector that contains values, a key, and an operator that
+                              relates the key and values.
+                            properties:
+                              key:
+                                description: key is the label key that the selector
+                                  applies to.
+                                type: string
+                              operator:
+                                description: |-
+                                  operator represents a key's relationship to a set of values.
+                                  Valid operators are In, NotIn, Exists and DoesNotExist.
+                                type: string
+                              values:
+                                description: |-
+                                  values is an array of string values. If the operator is In or NotIn,
+                                  the values array must be non-empty. If the operator is Exists or DoesNotExist,
+                                  the values array must be empty. This array is replaced during a strategic
+                                  merge patch.
+                                items:
+                                  type: string
+                                type: array
+                                x-kubernetes-list-type: atomic
+                            required:
+                            - key
+                            - operator
+                            type: object
+                          type: array
+                          x-kubernetes-list-type: atomic
+                        matchLabels:
+                          additionalProperties:
+                            type: string
+                          description: |-
+                            matchLabels is a map of {key,value} pairs. A single {key,value} in the matchLabels
+                            map is equivalent to an element of matchExpressions, whose key field is "key", the
+                            operator is "In", and the values array contains only "value". The requirements are ANDed.
+                          type: object
+                      type: object
+                      x-kubernetes-map-type: atomic
+                  required:
+                  - addresses
+                  - namespaceSelector
+                  type: object
+                maxItems: 256
+                type: array
+                x-kubernetes-list-type: atomic
               routes:
                 description: Routes of the containers.
                 items:
@@ -1029,15 +1141,15 @@ spec:
                 type: array
                 x-kubernetes-list-type: atomic
               sticky:
-                description: Sticky reserves a released address for its owner, the
-                  pod, on whatever node that starts next.
-                enum:
-                - Preferred
-                - Required
-                type: string
+                description: |-
+                  Sticky reserves address and MAC address of each interface for its owner, on whatever node that starts next. On Kubernetes,
+                  an owner is an ordinal of a StatefulSet, for as long as the StatefulSet has it; other pods reserve nothing. Elsewhere, it is
+                  the name of a container.
+                type: boolean
               stickyFor:
-                description: StickyFor is how long an address is reserved. With sticky,
-                  the default is 24h.
+                description: |-
+                  StickyFor is how long an address stays reserved for the name of a container that has ended. It does not apply to
+                  StatefulSets. With sticky, the default is 24h.
                 maxLength: 32
                 pattern: ^([0-9]{1,6}(h|m|s|ms)){1,4}$
                 type: string
@@ -1081,11 +1193,11 @@ spec:
             - fieldPath: .sticky
               message: an address can follow its owner only in a Flat pool without
                 blockSize
-              rule: '!has(self.sticky) || self.mode == ''Flat'' && self.?blockSize.?ipv4.orValue(32)
+              rule: '!self.?sticky.orValue(false) || self.mode == ''Flat'' && self.?blockSize.?ipv4.orValue(32)
                 == 32 && self.?blockSize.?ipv6.orValue(128) == 128'
             - fieldPath: .stickyFor
               message: needs sticky
-              rule: '!has(self.stickyFor) || has(self.sticky)'
+              rule: '!has(self.stickyFor) || self.?sticky.orValue(false)'
             - fieldPath: .ipv4.ranges
               message: the containers of a Routed pool are in no VLAN of their own;
                 remove vlan
@@ -1184,7 +1296,7 @@ spec:
               free:
                 description: |-
                   Free is how many of these are unused. Addresses in blocks of more than one address count as used, and so do reserved
-                  ones if sticky is Required.
+                  ones.
                 format: int64
                 type: integer
               nodes:

@@ -35,7 +35,7 @@ spec:
 {{- $namespace := .Release.Namespace }}
 {{- /* A block of the node, or one that is reserved and belongs to no node. Of another node's block, an agent may only request the release. */}}
 {{- $own := "(oldObject == null || oldObject.spec.?node.orValue('') in ['', variables.node]) && (object == null || object.spec.?node.orValue('') in ['', variables.node])" }}
-{{- $request := "variables.sameMetadata && ['pool', 'poolUID', 'cidr', 'node', 'ledger', 'owner', 'namespace', 'inUse', 'mac', 'reservedAt'].all(k, object.spec[?k] == oldObject.spec[?k])" }}
+{{- $request := "variables.sameMetadata && ['pool', 'poolUID', 'cidr', 'node', 'ledger', 'owner', 'namespace', 'inUse', 'mac', 'reservation', 'reservedAt'].all(k, object.spec[?k] == oldObject.spec[?k])" }}
 {{- include "underlay.policy" (dict "name" "underlay-blocks" "namespace" $namespace "group" "underlay-cni.github.io" "resources" (list "ipblocks")
     "expression" (printf "variables.node != '' && (%s || %s)" $own $request) "message" "an agent may change only the blocks of its own node") }}
 {{- /* Kubernetes deletes the objects of a node with their owner, unless they have a finalizer. */}}

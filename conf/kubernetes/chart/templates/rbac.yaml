@@ -198,6 +198,10 @@ rules:
     resources: [customresourcedefinitions]
     resourceNames: [clusternetworkpolicies.policy.networking.k8s.io]
     verbs: [list, watch]
+  # It frees the addresses that are reserved for ordinals which no longer exist.
+  - apiGroups: [apps]
+    resources: [statefulsets]
+    verbs: [get, list, watch]
   # It publishes the addresses of all Services for the agents, and its own.
   - apiGroups: [""]
     resources: [services]

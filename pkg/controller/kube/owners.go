@@ -1,0 +1,88 @@
+package kube
+
+import (
+	"context"
+	"strconv"
+	"strings"
+
+	appsv1 "k8s.io/api/apps/v1"
+	apierrors "k8s.io/apimachinery/pkg/api/errors"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/client-go/tools/cache"
+	"k8s.io/utils/ptr"
+)
+
+// owners knows which ordinals the StatefulSets have.
+type owners struct {
+	api          func(namespace string) resource[*appsv1.StatefulSet, *appsv1.StatefulSetList]
+	statefulSets cache.TypedSharedIndexInformer[*appsv1.StatefulSet]
+}
+
+// newOwners calls changed when an owner may have ceased to exist.
+func newOwners(client *Client, changed func()) *owners {
+	o := &owners{api: client.statefulSets, statefulSets: newInformer(client.statefulSets(metav1.NamespaceAll), &appsv1.StatefulSet{})}
+	must(o.statefulSets.SetTransform(trimStatefulSet))
+	_, err := o.statefulSets.AddTypedEventHandler(cache.TypedResourceEventHandlerFuncs[*appsv1.StatefulSet]{
+		UpdateFunc: func(old, s *appsv1.StatefulSet) {
+			if ordinalsOf(old) != ordinalsOf(s) {
+				changed()
+			}
+		},
+		DeleteFunc: func(cache.DeletedObject[*appsv1.StatefulSet]) { changed() },
+	})
+	must(err)
+	return o
+}
+
+// run follows the StatefulSets until ctx ends.
+func (o *owners) run(ctx context.Context, changed func()) {
+	go func() {
+		if cache.WaitForCacheSync(ctx.Done(), o.statefulSets.HasSynced) {
+			changed()
+		}
+	}()
+	o.statefulSets.RunWithContext(ctx)
+}
+
+// OrdinalExists implements controller.Kubernetes. The cache may lack a new StatefulSet, so only the API server can say no.
+func (o *owners) OrdinalExists(ctx context.Context, pod string) (bool, error) {
+	dash := strings.LastIndexByte(pod, '-')
+	ordinal, err := strconv.Atoi(pod[dash+1:])
+	key := pod[:max(dash, 0)]
+	namespace, name, _ := strings.Cut(key, "/")
+	if err != nil || name == "" {
+		return false, nil
+	}
+	cached, found, _ := o.statefulSets.GetStore().GetByKey(key) // a store in memory has no errors
+	if !o.statefulSets.HasSynced() || found && ordinalsOf(cached.(*appsv1.StatefulSet)).has(ordinal) {
+		return true, nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	s, err := o.api(namespace).Get(ctx, name, metav1.GetOptions{})
+	if apierrors.IsNotFound(err) {
+		return false, nil
+	}
+	return err != nil || ordinalsOf(s).has(ordinal), err
+}
+
+// ordinals are those of a StatefulSet.
+type ordinals struct{ start, count int }
+
+func ordinalsOf(s *appsv1.StatefulSet) ordinals {
+	return ordinals{int(ptr.Deref(s.Spec.Ordinals, appsv1.StatefulSetOrdinals{}).Start), int(ptr.Deref(s.Spec.Replicas, 1))}
+}
+
+func (o ordinals) has(n int) bool { return o.start <= n && n < o.start+o.count }
+
+// trimStatefulSet keeps what ordinalsOf reads.
+func trimStatefulSet(o any) (any, error) {
+	s, ok := o.(*appsv1.StatefulSet)
+	if !ok {
+		return o, nil
+	}
+	return &appsv1.StatefulSet{
+		ObjectMeta: metav1.ObjectMeta{Namespace: s.Namespace, Name: s.Name, UID: s.UID, ResourceVersion: s.ResourceVersion},
+		Spec:       appsv1.StatefulSetSpec{Replicas: s.Spec.Replicas, Ordinals: s.Spec.Ordinals},
+	}, nil
+}
