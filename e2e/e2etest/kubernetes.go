@@ -1,6 +1,8 @@
 package e2etest
 
 import (
+	"bufio"
+	"bytes"
 	"context"
 	"crypto/tls"
 	"fmt"
@@ -98,6 +100,14 @@ func serveNodes(t *testing.T, m *Node, dir string) string {
 				r.Out.URL.Path = testutil.APIServerNodesPath + rest
 			}
 		},
+		ModifyResponse: func(r *http.Response) error {
+			// Agents write Nodes back as they have read them. The controller only reads them, into the type of Kubernetes.
+			if strings.HasPrefix(r.Request.URL.Path, testutil.APIServerNodesPath) && strings.HasPrefix(r.Request.UserAgent(), "underlay-controller") {
+				r.Body = &coreNodes{lines: bufio.NewReader(r.Body), Closer: r.Body}
+				r.Header.Del("Content-Length")
+			}
+			return nil
+		},
 		Transport: &http.Transport{
 			TLSClientConfig: &tls.Config{Certificates: []tls.Certificate{client}, InsecureSkipVerify: true},
 			DialContext: func(ctx context.Context, network, address string) (conn net.Conn, err error) {
@@ -130,4 +140,24 @@ func serveNodes(t *testing.T, m *Node, dir string) string {
 		t.Fatal(err)
 	}
 	return file
+}
+
+// coreNodes is a response in which Nodes have the apiVersion of real ones. Each object or event is a line.
+type coreNodes struct {
+	io.Closer
+	lines *bufio.Reader
+	rest  []byte
+}
+
+func (n *coreNodes) Read(p []byte) (int, error) {
+	if len(n.rest) == 0 {
+		line, err := n.lines.ReadBytes('\n')
+		if len(line) == 0 {
+			return 0, err
+		}
+		n.rest = bytes.ReplaceAll(line, []byte(`"underlay-test.github.io/v1"`), []byte(`"v1"`))
+	}
+	read := copy(p, n.rest)
+	n.rest = n.rest[read:]
+	return read, nil
 }
