@@ -52,6 +52,7 @@ func TestBlocksByController(t *testing.T) {
 		e2etest.PingBoth(t, first.Station, a.Station)
 		h1.WaitRoutesTo("192.0.2.2", "2001:db8::2")
 		h2.WaitRoutesTo("192.0.2.1", "2001:db8::1")
+		waitBlockWatches(t, api, watches) // agents that had no answer would have started theirs
 	}
 	comesAndGoes("with", own+controller)
 	stop()

@@ -101,8 +101,9 @@ func (t *Task) Stop(context.Context) error {
 // Sync implements state.Task.
 func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status, err error) {
 	topology := now.Cluster.Topology
-	if !topology.IsComplete() || now.Routing == nil || now.Routing.Networks == nil {
-		return state.Status{Pending: true}, nil
+	out.Pending = !topology.IsComplete() || now.Routing == nil || now.Routing.Networks == nil
+	if out.Pending && !filtersEarly(now) {
+		return out, nil
 	}
 	if forwards := len(topology.Prefixes())+len(topology.WithServices) > 0; t.forwards.Swap(forwards) != forwards {
 		t.readAgain.Notify()
@@ -133,6 +134,16 @@ func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status,
 		}
 	}
 	return out, err
+}
+
+// filtersEarly reports whether the rules are written before the routes. Without a controller those may take a minute, and a
+// segment must not accept the packets of any host for that long. Only masquerading depends on them.
+func filtersEarly(now *state.Snapshot) bool {
+	inSegment := slices.ContainsFunc(now.Ledger.Attachments, func(a ipam.AttachmentRecord) bool { return a.Shared.KeepsSegment })
+	if !inSegment || now.Cluster.Topology == nil {
+		return false
+	}
+	return now.Routing != nil && now.Routing.Networks != nil || !slices.Contains(slices.Collect(maps.Values(masqueraded(now))), true)
 }
 
 // masqueraded returns for each routed network whether it has masqueraded attachments on this node.

@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"net/netip"
 	"slices"
+	"strings"
 	"sync"
 	"testing"
 
@@ -136,4 +137,17 @@ func TestSegmentAtStart(t *testing.T) {
 			t.Errorf("result %v: VNIs, ports and VTEPs are %s, want %s", result, got, want)
 		}
 	}
+}
+
+// TestSegmentBeforeRoutes: a segment gets its filter while the blocks of a routed network are not known yet.
+func TestSegmentBeforeRoutes(t *testing.T) {
+	t.Parallel()
+	ns, c, l := testutil.NewNetns(t), statetest.NewCluster(t), statetest.NewLedger(t.TempDir())
+	if _, err := l.Allocate(t.Context(), ipam.AllocateRequest{Attachment: ipam.AttachmentID{Network: "seg/vxlan", ContainerID: "c", IfName: "eth0"},
+		Shared: ipam.SharedResources{Parent: "eth1", Segment: ipam.Segment{VNI: 8, Port: 4789}, KeepsSegment: true}}); err != nil {
+		t.Fatal(err)
+	}
+	// No task writes routes.
+	statetest.Run(t, state.Config{Ledger: l, Cache: datastore.NewCache(c.Fake), Node: "n1", Netns: ns}, New(Config{Netns: ns, Log: slog.New(slog.DiscardHandler)}))
+	testutil.Eventually(t, "a rule for the port of the segment", func() bool { return strings.Contains(testutil.Exec(t, ns, "nft", "list ruleset"), "4789") })
 }
