@@ -46,9 +46,10 @@ func must(t testing.TB, err error) {
 
 // tasks returns fixed states of the agent's tasks.
 type tasks struct {
-	pending   []string
-	datastore atomic.Pointer[string]
-	cniConf   string
+	pending    []string
+	datastore  atomic.Pointer[string]
+	cniConf    string
+	noPolicies bool
 }
 
 var isolations = []api.Isolation{{Network: "lan", Container: "c", IfName: "eth0", Ingress: []string{"default/db"}}}
@@ -57,7 +58,7 @@ func (*tasks) Schedule() state.Schedule { return state.Schedule{Name: "all", On:
 
 func (s *tasks) Sync(context.Context, *state.Snapshot) (out state.Status, err error) {
 	out.Results = state.Results{
-		Segments: &state.Segments{All: []api.Segment{{VNI: 7}}}, Policies: &state.Policies{Isolations: isolations},
+		Segments: &state.Segments{All: []api.Segment{{VNI: 7}}}, Policies: &state.Policies{Isolations: isolations, InForce: !s.noPolicies},
 		Firewall:   &state.Firewall{Reason: "refused", Masquerade: map[string]bool{"pods": true}},
 		Membership: &state.Membership{}, CNIConf: &state.CNIConf{Missing: s.cniConf},
 	}
@@ -195,15 +196,16 @@ func TestAPI(t *testing.T) {
 	}
 }
 
-// TestReady: the agent is ready whatever problems its tasks have, unless it lacks the datastore or a CNI configuration.
+// TestReady: the agent is ready whatever problems its tasks have, unless it lacks the datastore, a CNI configuration or its policies.
 func TestReady(t *testing.T) {
 	t.Parallel()
 	away := &tasks{}
 	away.datastore.Store(new("no route to host"))
 	for want, s := range map[string]*tasks{
 		"<nil>": {},
-		"the datastore cannot be reached: no route to host": away,
-		"net.d has no configuration":                        {cniConf: "net.d has no configuration"},
+		"the datastore cannot be reached: no route to host":               away,
+		"net.d has no configuration":                                      {cniConf: "net.d has no configuration"},
+		"the network policies of guarded containers are not in force yet": {noPolicies: true},
 	} {
 		_, c := start(t, s, nil)
 		if got := fmt.Sprint(c.Ready(t.Context())); got != want {
