@@ -107,17 +107,21 @@ func newCluster(t *testing.T, s size) *cluster {
 func (c *cluster) file(name string) string    { return filepath.Join(c.dir, name) }
 func (c *cluster) program(name string) string { return filepath.Join(c.dir, "bin", name) }
 
-// linkPrograms collects all programs, the plugins also under the names that they have on Kubernetes.
+// linkPrograms collects all programs, the plugins under the names that they have on Kubernetes. Those of nodes run at a lower
+// priority than the control plane.
 func (c *cluster) linkPrograms(t *testing.T) {
 	must(t, os.Mkdir(c.program(""), 0o755))
 	for _, name := range []string{"kube-apiserver", "kubectl"} {
 		must(t, os.Symlink(filepath.Join(*programs, "hyperkube"), c.program(name)))
 	}
-	for _, name := range []string{"underlayd", "underlay-controller", "underlay"} {
+	for _, name := range []string{"underlay-controller", "underlay"} {
 		must(t, os.Symlink(filepath.Join(*bin, name), c.program(name)))
 	}
-	for _, name := range []string{"macvlan", "vxlan"} {
-		must(t, os.Symlink(filepath.Join(*bin, name), c.program("underlay-"+name)))
+	nice, err := exec.LookPath("nice")
+	must(t, err)
+	for _, name := range []string{"underlayd", "underlay-macvlan", "underlay-vxlan"} {
+		script := fmt.Appendf(nil, "#!/bin/sh\nexec %s -n 20 %q \"$@\"\n", nice, filepath.Join(*bin, strings.TrimPrefix(name, "underlay-")))
+		must(t, os.WriteFile(c.program(name), script, 0o755))
 	}
 }
 

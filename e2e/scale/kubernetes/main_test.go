@@ -55,6 +55,8 @@ func TestMain(m *testing.M) {
 
 // leaveNetwork starts the program again in an empty network namespace, and returns only there. The process itself is the host
 // of the control plane, the gateway of the networks, and all fake nodes.
+//
+// It also raises the priority. A real control plane does not compete with a hundred plugins for its processors; see linkPrograms.
 func leaveNetwork() error {
 	const marker = "UNDERLAY_OWN_NETWORK"
 	if os.Getenv(marker) != "" {
@@ -64,7 +66,7 @@ func leaveNetwork() error {
 	if err != nil {
 		return err
 	}
-	return unix.Exec(unshare, append([]string{"unshare", "--net"}, os.Args...), append(os.Environ(), marker+"=1"))
+	return unix.Exec(unshare, append([]string{"unshare", "--net", "nice", "-n", "-15"}, os.Args...), append(os.Environ(), marker+"=1"))
 }
 
 // TestScale runs its parts in one cluster. Each also runs alone.

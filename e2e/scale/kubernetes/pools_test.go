@@ -1,7 +1,7 @@
 package kubernetes_test
 
 import (
-	"errors"
+	"cmp"
 	"fmt"
 	"strings"
 	"sync"
@@ -111,7 +111,7 @@ func (c *cluster) spares(t *testing.T) {
 			addresses[p.address.String()] = true
 		}
 	}
-	if err := errors.Join(errs...); err != nil {
+	if err := cmp.Or(errs...); err != nil {
 		t.Log(err)
 	}
 	atMost(t, "ADDs without an address of their own", len(pods)-len(addresses), 0)

@@ -61,6 +61,14 @@ func (c *cluster) idleRequests(t *testing.T) {
 // pause: when the API server has been away, no agent writes what other agents would receive.
 func (c *cluster) pause(t *testing.T) {
 	nodes := []*node{c.busy, c.idle, c.startMember(t, c.pools[smallSegment])}
+	// A node releases spares half a minute after many ADDs, and the last one ten minutes after its last ADD. Neither may fall
+	// into the pause.
+	time.Sleep(time.Until(c.idleSince.Add(time.Minute)))
+	for _, n := range []*node{c.busy, c.idle} {
+		p := n.schedule(t, newPod(unnamedApp, n.Name+"-last"))
+		must(t, p.add(t, c.configuration(t, primary)))
+		p.reportRunning(t)
+	}
 	c.waitQuiet(t, agentPrefix, 2*time.Second)
 	mark := c.proxy.mark()
 	must(t, c.server.Signal(syscall.SIGSTOP))
