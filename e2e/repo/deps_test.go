@@ -25,11 +25,11 @@ var layers = []struct {
 
 	{"pkg/cmd/underlayctl", []string{"pkg/underlayctl"}, "a main"},
 	{"pkg/cmd/underlayd", []string{"pkg/agent", "pkg/agent/api"}, "a main"},
-	{"pkg/cmd/underlay-controller", []string{"pkg/addressset", "pkg/controller", "pkg/controller/kube", "pkg/hints", "pkg/poolblocks", "pkg/stream", "ipam/datastore", "ipam/datastore/kubernetes"}, "a main"},
+	{"pkg/cmd/underlay-controller", []string{"pkg/addressset", "pkg/controller", "pkg/controller/kube", "pkg/hints", "pkg/ownblocks", "pkg/poolblocks", "pkg/stream", "ipam/datastore", "ipam/datastore/kubernetes"}, "a main"},
 	{"pkg/controller", []string{"ipam", "ipam/block", "ipam/datastore"}, "what runs once in a cluster, with any datastore"},
 	{"pkg/controller/kube", []string{"pkg/addressset", "pkg/agent/policy", "pkg/informer", "pkg/kubepolicy", "pkg/controller", "pkg/netconf", "ipam/datastore"}, "the part of the controller that the agent does not link"},
 	{"pkg/agent", []string{"pkg/addressset", "pkg/agent/policy", "pkg/informer", "pkg/kubepolicy", "pkg/agent/api", "ipam", "ipam/block", "ipam/client", "ipam/datastore", "ipam/datastore/etcd", "ipam/datastore/kubernetes", "ipam/ledger", "pkg/acd",
-		"pkg/attachment", "pkg/controller", "pkg/guard", "pkg/hints", "pkg/link", "pkg/netconf", "pkg/netns", "pkg/nftables", "pkg/poolblocks", "pkg/reconciler", "pkg/routetable", "pkg/rtnl", "pkg/stream", "pkg/vxlan"},
+		"pkg/attachment", "pkg/controller", "pkg/guard", "pkg/hints", "pkg/link", "pkg/netconf", "pkg/netns", "pkg/nftables", "pkg/ownblocks", "pkg/poolblocks", "pkg/reconciler", "pkg/routetable", "pkg/rtnl", "pkg/stream", "pkg/vxlan"},
 		"the agent claims blocks and keeps the host's network as the datastore says"},
 	{"pkg/agent/state/statetest", []string{"pkg/agent", "ipam", "ipam/datastore", "ipam/ledger", "pkg/testutil"}, "for the tests of tasks"},
 	{"pkg/agent/policy", []string{"pkg/guard"}, "the compiler has no I/O; the controller reads policies with the same parser"},
@@ -47,6 +47,7 @@ var layers = []struct {
 	{"pkg/apis/admission", []string{"ipam/datastore"}, "what the API server of Kubernetes does, for objects in etcd"},
 	{"pkg/stream", []string{"ipam/datastore"}, "the connection between agents and controllers; it knows nothing of what they say"},
 	{"pkg/hints", []string{"ipam", "ipam/block", "ipam/datastore", "pkg/stream"}, "both ends of the questions for free blocks and quotas"},
+	{"pkg/ownblocks", []string{"ipam/datastore", "pkg/stream"}, "both ends of the way from the datastore to the node that holds a block"},
 	{"pkg/poolblocks", []string{"ipam/datastore", "pkg/stream"}, "both ends of the way from the datastore to the nodes that need the blocks of others"},
 	{"pkg/netconf", []string{"ipam/datastore"}, "the CNI configuration of a Network, without I/O"},
 

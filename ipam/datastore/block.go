@@ -66,6 +66,9 @@ func BlockName(pool string, cidr netip.Prefix) string {
 	return name
 }
 
+// Object returns the block as a Backend has it.
+func (b Block) Object() Object { return blocks.encode(b) }
+
 var blocks = converter[Block]{BlockKind,
 	func(b Block) Object {
 		var reservation *v1alpha1.Reservation

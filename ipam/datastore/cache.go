@@ -426,8 +426,10 @@ func (c *collection[T]) listAndWatch(ctx context.Context) {
 		}
 		c.endBatch(revision)
 		if err == nil {
+			opened := time.Now()
 			err = c.watch(ctx, &revision)
-			resume = errors.Is(err, ErrInterrupted)
+			// If watches fail at once, only lists keep the objects up to date.
+			resume = errors.Is(err, ErrInterrupted) && (!resume || time.Since(opened) > firstDelay)
 		}
 		if time.Since(began) > maxDelay {
 			delay = firstDelay

@@ -62,6 +62,7 @@ import (
 	"github.com/underlay-cni/underlay/pkg/controller"
 	"github.com/underlay-cni/underlay/pkg/guard"
 	"github.com/underlay-cni/underlay/pkg/link"
+	"github.com/underlay-cni/underlay/pkg/ownblocks"
 	"github.com/underlay-cni/underlay/pkg/stream"
 )
 
@@ -112,10 +113,12 @@ func Run(ctx context.Context, c config.Config, pluginDir string, log *slog.Logge
 			return err
 		}
 		defer func() { err = errors.Join(err, backend.Close()) }()
-		cache = datastore.NewCache(backend)
+		watched := backend
 		if c.Datastore.Kubernetes != nil {
 			a.controller = stream.NewClient(c.Node)
+			watched = &ownblocks.Backend{Backend: backend, Node: c.Node, Controller: a.controller}
 		}
+		cache = datastore.NewCache(watched)
 	}
 	a.state = state.New(state.Config{Ledger: a.ledger, Log: log, DrainFile: c.DrainFile(), Cache: cache, Node: c.Node, Reaches: reaches(c),
 		Controller: a.controller, Labels: c.Labels, PrimaryNetwork: c.PrimaryNetwork, Kubernetes: c.Datastore != nil && c.Datastore.Kubernetes != nil})

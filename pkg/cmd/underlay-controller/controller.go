@@ -30,6 +30,7 @@ import (
 	"github.com/underlay-cni/underlay/pkg/controller"
 	"github.com/underlay-cni/underlay/pkg/controller/kube"
 	"github.com/underlay-cni/underlay/pkg/hints"
+	"github.com/underlay-cni/underlay/pkg/ownblocks"
 	"github.com/underlay-cni/underlay/pkg/poolblocks"
 	"github.com/underlay-cni/underlay/pkg/stream"
 )
@@ -115,6 +116,7 @@ func run(ctx context.Context, o options, log *slog.Logger) (err error) {
 	server := newAgents(cache, log)
 	hints.Serve(server.Server, cache)
 	poolblocks.Serve(server.Server, cache)
+	ownblocks.Serve(server.Server, cache)
 	metrics.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "underlay_controller_agents", Help: "Agents that are connected to this controller."},
 		func() float64 { return float64(server.Agents()) }))
 	nodes := kube.NewNodes(client, backend, log)

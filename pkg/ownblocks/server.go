@@ -1,0 +1,161 @@
+// Package ownblocks brings each agent the changes of its node's blocks through a controller.
+//
+// The API server has no index of blocks by node. It compares each change with the selector of each watch: 5 µs for a watch,
+// so 25 ms for a change at 5,000 nodes. A controller has all blocks anyway, and finds the one agent at once.
+//
+// The agent's side is a datastore.Backend for its Cache, which sees an ordinary watch. Without a controller that is up to
+// date, the watch goes on in the datastore from the same revision.
+package ownblocks
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"time"
+
+	"github.com/underlay-cni/underlay/ipam/datastore"
+	"github.com/underlay-cni/underlay/pkg/stream"
+)
+
+const (
+	method stream.Method[struct{}, message] = "own-blocks"
+	// chunkSize is the number of blocks and names in a message.
+	chunkSize = 40
+	// bookmarkInterval is how often an agent gets the revision although its blocks stay as they are. An API server lets
+	// watches resume from the revisions of the last 75 seconds.
+	bookmarkInterval = 30 * time.Second
+)
+
+// message has changes since the last one. The first ones of a call have all blocks.
+type message struct {
+	Blocks  []datastore.Object `json:"blocks,omitempty"`
+	Deleted []string           `json:"deleted,omitempty"`
+	// Revision is one at which the node had just these blocks; 0 if more changes follow at once.
+	Revision int64 `json:"revision,omitempty"`
+}
+
+// server is a controller's side.
+type server struct {
+	// pending are the changes of the cache's current batch.
+	pending []change
+
+	mu       sync.Mutex
+	revision int64
+	// blocks has those of each node that holds some, by name.
+	blocks map[datastore.NodeID]map[string]*datastore.Block
+	// triggers wake the latest call of each node.
+	triggers map[datastore.NodeID]chan struct{}
+}
+
+// change is one of a block.
+type change struct {
+	// oldName and oldNode are "" for a new block. updated is zero for one that was deleted.
+	oldName string
+	oldNode datastore.NodeID
+	updated *datastore.Block
+}
+
+// Serve has a server answer agents with the blocks of a cache. Call it before the cache runs.
+func Serve(agents *stream.Server, cache *datastore.Cache) {
+	s := &server{blocks: make(map[datastore.NodeID]map[string]*datastore.Block), triggers: make(map[datastore.NodeID]chan struct{})}
+	cache.FollowBlocks(datastore.Selector{}, func(old, updated datastore.Block) {
+		s.pending = append(s.pending, change{old.Name, old.Node, &updated})
+	})
+	cache.FollowBlockBatches(datastore.Selector{}, s.apply)
+	stream.Handle(agents, method, s.serve)
+}
+
+// apply stores the changes of a batch, and wakes the calls of their nodes.
+func (s *server) apply(batch datastore.Batch) {
+	if batch.Err != nil {
+		return // package stream tells the agents
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, c := range s.pending {
+		if delete(s.blocks[c.oldNode], c.oldName); len(s.blocks[c.oldNode]) == 0 {
+			delete(s.blocks, c.oldNode)
+		}
+		if node := c.updated.Node; node != "" {
+			if s.blocks[node] == nil {
+				s.blocks[node] = make(map[string]*datastore.Block)
+			}
+			s.blocks[node][c.updated.Name] = c.updated
+			notify(s.triggers[node])
+		}
+		notify(s.triggers[c.oldNode])
+	}
+	s.pending, s.revision = nil, batch.Revision
+}
+
+// notify ignores a nil trigger.
+func notify(trigger chan<- struct{}) {
+	select {
+	case trigger <- struct{}{}:
+	default:
+	}
+}
+
+// serve answers a call. It ends an earlier one of the node.
+func (s *server) serve(ctx context.Context, node datastore.NodeID, _ struct{}, send func(message) error) error {
+	trigger := make(chan struct{}, 1)
+	s.mu.Lock()
+	notify(s.triggers[node])
+	s.triggers[node] = trigger
+	s.mu.Unlock()
+	defer func() {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		if s.triggers[node] == trigger {
+			delete(s.triggers, node)
+		}
+	}()
+	sent, sentRevision := make(map[string]datastore.Meta), int64(0)
+	for {
+		s.mu.Lock()
+		changed, deleted := difference(sent, s.blocks[node], func(b *datastore.Block) datastore.Meta { return b.Meta })
+		revision, replaced := s.revision, s.triggers[node] != trigger
+		s.mu.Unlock()
+		switch {
+		case replaced:
+			return errors.New("the node has called again")
+		case revision == 0:
+			return errors.New("the blocks have not been read yet")
+		}
+		for revision != sentRevision || len(changed)+len(deleted) > 0 {
+			var m message
+			for ; len(changed) > 0 && len(m.Blocks) < chunkSize; changed = changed[1:] {
+				m.Blocks = append(m.Blocks, changed[0].Object())
+			}
+			n := min(len(deleted), chunkSize-len(m.Blocks))
+			if m.Deleted, deleted = deleted[:n], deleted[n:]; len(changed)+len(deleted) == 0 {
+				m.Revision, sentRevision = revision, revision
+			}
+			if err := send(m); err != nil {
+				return err
+			}
+		}
+		select {
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		case <-trigger:
+		case <-time.After(bookmarkInterval):
+		}
+	}
+}
+
+// difference returns what has changed since known, and brings that up to date.
+func difference[T any](known map[string]datastore.Meta, now map[string]T, meta func(T) datastore.Meta) (changed []T, deleted []string) {
+	for name := range known {
+		if _, exists := now[name]; !exists {
+			deleted = append(deleted, name)
+			delete(known, name)
+		}
+	}
+	for name, o := range now {
+		if known[name] != meta(o) {
+			changed, known[name] = append(changed, o), meta(o)
+		}
+	}
+	return changed, deleted
+}
