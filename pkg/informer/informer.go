@@ -5,6 +5,8 @@ package informer
 
 import (
 	"context"
+	"errors"
+	"net/url"
 	"sync"
 	"sync/atomic"
 
@@ -45,11 +47,28 @@ func Of[List runtime.Object](client any, r Resource[List], example runtime.Objec
 		},
 		WatchFuncWithContext: func(ctx context.Context, o metav1.ListOptions) (watch.Interface, error) {
 			o.FieldSelector = fieldSelector
-			return r.Watch(ctx, o)
+			return longWatch(ctx, r.Watch, o)
 		},
 	}, client), example, 0, cache.Indexers{})
 	_ = i.SetTransform(transform) // the only error is that the informer runs already
 	return i
+}
+
+// longWatch opens a watch that lasts 30 to 60 minutes instead of 5 to 10, and resumes after a broken connection. By itself,
+// client-go lists everything again unless the connection was refused or closed, so after a pause of the API server all agents would.
+func longWatch(ctx context.Context, open cache.WatchFuncWithContext, o metav1.ListOptions) (watch.Interface, error) {
+	o.TimeoutSeconds = nil // the API server chooses
+	w, err := open(ctx, o)
+	if o.SendInitialEvents == nil && ctx.Err() == nil && errors.As(err, new(*url.Error)) {
+		return nil, apierrors.NewTooManyRequests(err.Error(), 0) // the reflector backs off, and keeps its revision
+	}
+	if err != nil {
+		return nil, err
+	}
+	return watch.Filter(w, func(e watch.Event) (watch.Event, bool) {
+		// The watch ends after this event. If it does so at once again, the reflector lists.
+		return e, e.Type != watch.Error || !apierrors.HasStatusCause(apierrors.FromObject(e.Object), "ClientWatchDecoding")
+	}), nil
 }
 
 // Follow makes an informer call f after each change. old is nil for a new object, and updated for one that was deleted. synced
@@ -76,6 +95,8 @@ func Follow[T any](i cache.SharedInformer, f func(old, updated *T)) (synced cach
 type Optional struct {
 	cache.SharedIndexInformer
 	missing atomic.Bool
+	// await returns when a missing resource may exist; nil for at once.
+	await func(context.Context)
 }
 
 // NewOptional takes an informer that does not run yet.
@@ -84,11 +105,38 @@ func NewOptional(i cache.SharedIndexInformer) *Optional {
 	// The only error is that the informer runs already.
 	_ = i.SetWatchErrorHandlerWithContext(func(ctx context.Context, r *cache.Reflector, err error) {
 		if apierrors.IsNotFound(err) {
-			o.missing.Store(true)
+			if o.missing.Store(true); o.await != nil {
+				o.await(ctx)
+			}
 			return
 		}
 		cache.DefaultWatchErrorHandler(ctx, r, err)
 	})
+	return o
+}
+
+// CRDResource is that of CustomResourceDefinitions.
+var CRDResource = schema.GroupVersionResource{Group: "apiextensions.k8s.io", Version: "v1", Resource: "customresourcedefinitions"}
+
+// NewCustom is NewOptional of New, for a resource that may have a CRD. While that is missing, it watches for it: trying again
+// takes three requests a minute.
+func NewCustom(client dynamic.Interface, r schema.GroupVersionResource, transform cache.TransformFunc) *Optional {
+	o := NewOptional(New(client, r, "", transform))
+	o.await = func(ctx context.Context) {
+		named := metav1.ListOptions{FieldSelector: "metadata.name=" + r.GroupResource().String()}
+		list, err := client.Resource(CRDResource).List(ctx, named)
+		if err != nil || len(list.Items) > 0 {
+			return // the informer tries again
+		}
+		named.ResourceVersion = list.GetResourceVersion()
+		if w, err := client.Resource(CRDResource).Watch(ctx, named); err == nil {
+			defer w.Stop()
+			select {
+			case <-w.ResultChan():
+			case <-ctx.Done():
+			}
+		}
+	}
 	return o
 }
 

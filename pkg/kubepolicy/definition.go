@@ -31,12 +31,12 @@ type Definition struct {
 
 // NewDefinitions returns an informer of each Definition, which does not run yet.
 func NewDefinitions(client dynamic.Interface) *informer.Optional {
-	return informer.NewOptional(informer.New(client, DefinitionResource, "", func(o any) (any, error) {
+	return informer.NewCustom(client, DefinitionResource, func(o any) (any, error) {
 		if u, ok := o.(*unstructured.Unstructured); ok {
 			return DefinitionOf(u), nil
 		}
 		return o, nil
-	}))
+	})
 }
 
 // DefinitionOf reads a NetworkAttachmentDefinition.

@@ -26,7 +26,6 @@ var (
 	PolicyResource        = schema.GroupVersionResource{Group: "networking.k8s.io", Version: "v1", Resource: "networkpolicies"}
 	MultiPolicyResource   = schema.GroupVersionResource{Group: "k8s.cni.cncf.io", Version: "v1beta1", Resource: "multi-networkpolicies"}
 	ClusterPolicyResource = schema.GroupResource{Group: cnp.GroupName, Resource: "clusternetworkpolicies"}
-	CRDResource           = schema.GroupVersionResource{Group: "apiextensions.k8s.io", Version: "v1", Resource: "customresourcedefinitions"}
 )
 
 // Policies are all network policies of a cluster. They are safe for concurrent use.
@@ -42,7 +41,7 @@ type Policies struct {
 // Watch watches the policies until ctx ends. It calls changed after each change; namespace is "" for a ClusterNetworkPolicy.
 func Watch(ctx context.Context, objects dynamic.Interface, meta metadata.Interface, changed func(namespace string)) *Policies {
 	named := fields.OneTermEqualSelector("metadata.name", ClusterPolicyResource.String()).String()
-	p := &Policies{crd: informer.Metadata(meta, CRDResource, named, nil)}
+	p := &Policies{crd: informer.Metadata(meta, informer.CRDResource, named, nil)}
 	p.cluster = informer.NewOnDemand[Policy](ctx, func() { changed("") }, func() cache.SharedIndexInformer {
 		resource := eitherVersion{objects.Resource(ClusterPolicyResource.WithVersion("v1beta1")),
 			objects.Resource(ClusterPolicyResource.WithVersion("v1alpha2"))}
@@ -51,7 +50,7 @@ func Watch(ctx context.Context, objects dynamic.Interface, meta metadata.Interfa
 	informer.Follow(p.crd, func(_, _ *metav1.PartialObjectMetadata) { p.followCRD() })
 	go p.crd.RunWithContext(ctx)
 	for _, r := range []schema.GroupVersionResource{PolicyResource, MultiPolicyResource} {
-		i := informer.NewOptional(informer.New(objects, r, "", Decode))
+		i := informer.NewCustom(objects, r, Decode)
 		_ = i.AddIndexers(cache.Indexers{cache.NamespaceIndex: cache.MetaNamespaceIndexFunc}) // it does not run yet
 		informer.Follow(i, func(old, updated *Policy) { changed(cmp.Or(updated, old).GetNamespace()) })
 		go i.RunWithContext(ctx)

@@ -27,6 +27,7 @@ import (
 	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/pkg/addressset"
 	"github.com/underlay-cni/underlay/pkg/agent/policy"
+	"github.com/underlay-cni/underlay/pkg/informer"
 	"github.com/underlay-cni/underlay/pkg/kubepolicy"
 	"github.com/underlay-cni/underlay/pkg/stream"
 	"github.com/underlay-cni/underlay/pkg/stream/streamtest"
@@ -269,7 +270,7 @@ func TestClusterPolicies(t *testing.T) {
 				f.create(resource, `kind: ClusterNetworkPolicy, metadata: {name: `+name+`, annotations: {`+policy.ForAnnotation+`: `+networks+`}}`)
 			}
 			crd := &metav1.PartialObjectMetadata{ObjectMeta: metav1.ObjectMeta{Name: kubepolicy.ClusterPolicyResource.String()}}
-			if err := f.meta.Tracker().Create(kubepolicy.CRDResource, crd, ""); err != nil {
+			if err := f.meta.Tracker().Create(informer.CRDResource, crd, ""); err != nil {
 				t.Fatal(err)
 			}
 			want("pods", "primary")
@@ -278,7 +279,7 @@ func TestClusterPolicies(t *testing.T) {
 			if got := f.p.Problems(); len(got) != 1 || !strings.HasPrefix(got[0].Message, "ClusterNetworkPolicy typo names lna") {
 				t.Errorf("the problems are %v", got)
 			}
-			if err := f.meta.Tracker().Delete(kubepolicy.CRDResource, "", crd.Name); err != nil {
+			if err := f.meta.Tracker().Delete(informer.CRDResource, "", crd.Name); err != nil {
 				t.Fatal(err)
 			}
 			want("pods", "")

@@ -23,6 +23,7 @@ import (
 
 	"github.com/underlay-cni/underlay/pkg/addressset"
 	"github.com/underlay-cni/underlay/pkg/agent/policy"
+	"github.com/underlay-cni/underlay/pkg/informer"
 	"github.com/underlay-cni/underlay/pkg/kubepolicy"
 	"github.com/underlay-cni/underlay/pkg/stream"
 	"github.com/underlay-cni/underlay/pkg/stream/streamtest"
@@ -71,7 +72,7 @@ func TestAddressSets(t *testing.T) {
 		lists[r] = r.Resource + "List"
 	}
 	objects, meta := dynamicfake.NewSimpleDynamicClientWithCustomListKinds(runtime.NewScheme(), lists), metadatafake.NewSimpleMetadataClient(metadatafake.NewTestScheme())
-	if err := meta.Tracker().Create(kubepolicy.CRDResource, &metav1.PartialObjectMetadata{}, ""); err != nil {
+	if err := meta.Tracker().Create(informer.CRDResource, &metav1.PartialObjectMetadata{}, ""); err != nil {
 		t.Fatal(err)
 	}
 	if err := objects.Tracker().Create(clusterPolicies, &text, ""); err != nil {

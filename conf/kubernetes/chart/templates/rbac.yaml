@@ -196,7 +196,10 @@ rules:
     verbs: [list, watch]
   - apiGroups: [apiextensions.k8s.io]
     resources: [customresourcedefinitions]
-    resourceNames: [clusternetworkpolicies.policy.networking.k8s.io]
+    resourceNames:
+      - clusternetworkpolicies.policy.networking.k8s.io
+      - multi-networkpolicies.k8s.cni.cncf.io
+      - network-attachment-definitions.k8s.cni.cncf.io
     verbs: [list, watch]
   # It frees the addresses that are reserved for ordinals which no longer exist.
   - apiGroups: [apps]
