@@ -27,7 +27,7 @@ func waitBlockWatches(t *testing.T, api *testutil.APIServer, want int) {
 }
 
 // TestBlocksByController: segments and routes follow the blocks of other nodes with a controller, without one, and with the next one.
-// Agents watch those blocks in the API server only while there is none.
+// Agents watch those blocks, and their own, in the API server only while there is none.
 func TestBlocksByController(t *testing.T) {
 	t.Parallel()
 	c, api := e2etest.NewClusterWithoutController(t, 2)
@@ -54,9 +54,9 @@ func TestBlocksByController(t *testing.T) {
 		h2.WaitRoutesTo("192.0.2.1", "2001:db8::1")
 		waitBlockWatches(t, api, watches) // agents that had no answer would have started theirs
 	}
-	comesAndGoes("with", own+controller)
+	comesAndGoes("with", controller)
 	stop()
 	comesAndGoes("without", own+twoPools)
 	c.StartController()
-	comesAndGoes("again", own+controller)
+	comesAndGoes("again", controller)
 }
