@@ -55,6 +55,11 @@ func TestClusterSticky(t *testing.T) {
 		return e2etest.Attach(t, h.Host, container, h.FromPool("tenants", nil), [][2]string{{"K8S_POD_NAMESPACE", "shop"}, {"K8S_POD_NAME", pod}, {"IgnoreUnknown", "1"}}...)
 	}
 	first := start("web1", "web")
+	if blocks, err := h.Blocks(); !slices.ContainsFunc(blocks, func(b datastore.BlockSpec) bool {
+		return b.CIDR.Addr() == first.Addrs[0] && b.Owner == "shop/web" && b.Reservation.MAC == first.MAC
+	}) {
+		t.Errorf("no block has the address and the MAC %s of the pod: %+v, %v", first.MAC, blocks, err)
+	}
 	same := func(when string, a *e2etest.Attachment) {
 		t.Helper()
 		if !slices.Equal(a.Addrs, first.Addrs) || a.MAC != first.MAC {

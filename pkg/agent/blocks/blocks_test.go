@@ -370,7 +370,7 @@ func TestReadErrors(t *testing.T) {
 		n.State.Add(n)
 		stop := testutil.RunTasks(t, n.State)
 		time.Sleep(time.Minute)
-		err := n.claim(t.Context(), client.Claim{Pool: "lan"})
+		err := n.claim(t.Context(), client.Claim{Pool: "lan"}, netip.Addr{})
 		stop()
 		if !errors.Is(err, datastore.ErrUnavailable) {
 			t.Errorf("claim: %v", err)
@@ -490,7 +490,7 @@ func TestPause(t *testing.T) {
 		})
 		time.Sleep(10 * time.Minute)
 		b.SetInterrupted(true)
-		if err := n.claim(t.Context(), client.Claim{Pool: "lan", Owner: "c2"}); err == nil || !strings.Contains(err.Error(), "not connected") {
+		if err := n.claim(t.Context(), client.Claim{Pool: "lan", Owner: "c2"}, netip.Addr{}); err == nil || !strings.Contains(err.Error(), "not connected") {
 			t.Errorf("a claim with a session that is in doubt: %v", err)
 		}
 		time.Sleep(time.Minute)
@@ -767,7 +767,7 @@ func TestRestored(t *testing.T) {
 		r, err := n.Client.Block(ctx, pool, cidr)
 		return err == nil && r.Node == "n1"
 	})
-	if retry := (*block.RetryError)(nil); !errors.As(n.claim(ctx, client.Claim{Pool: "lan", Owner: "c2"}), &retry) {
+	if retry := (*block.RetryError)(nil); !errors.As(n.claim(ctx, client.Claim{Pool: "lan", Owner: "c2"}, netip.Addr{}), &retry) {
 		t.Error("a node claims new blocks although others may not have claimed theirs again")
 	}
 }
