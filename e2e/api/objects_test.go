@@ -95,6 +95,7 @@ var existing = []object{
 
 // valid are the controls: each is close to rows of invalid. Two are not ready, because the host of the test lacks their parents.
 var valid = numbered(1, []object{
+	pool(v4+"requestable: [{addresses: [192.0.2.50-192.0.2.59], namespaceSelector: {}}]", ""),
 	pool(v4+v6+"sticky: true, stickyFor: 1h30m, cooldown: 0s, quarantine: 1m, namespaceSelector: {matchLabels: {team: shop}}", ""),
 	pool("quota: {perNamespace: 1}, ipv4: {ranges: [{subnet: 10.#.0.0/24, vlan: 7, nodeSelector: {matchLabels: {rack: a}}}]}", ""),
 	pool(v4+v6+"mode: Routed, blockSize: {ipv4: 30, ipv6: 126}, quota: {total: 8}", ""),
@@ -165,7 +166,6 @@ var invalid = numbered(1+len(valid), []object{
 	pool(v4+"sticky: true, blockSize: {ipv4: 28}", "spec.sticky:"),
 	pool(v4+"stickyFor: 1h", "spec.stickyFor:"),
 	pool(v4+"sticky: false, stickyFor: 1h", "spec.stickyFor:"),
-	pool(v4+"requestable: [{addresses: [192.0.2.50-192.0.2.59], namespaceSelector: {}}]", ""),
 	pool(v4+"requestable: [{addresses: [all], namespaceSelector: {}}]", "spec.requestable[0].addresses[0]:"),
 	pool(v4+"cooldown: 1 day", "spec.cooldown:"),
 	pool(v4+"quarantine: 5", "spec.quarantine:"),
