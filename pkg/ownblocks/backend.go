@@ -82,7 +82,7 @@ func (b *Backend) Watch(ctx context.Context, kind datastore.Kind, s datastore.Se
 // call reports the changes that a controller has after a revision. One that is behind has none yet.
 func (b *Backend) call(ctx context.Context, after int64, f func([]datastore.Event, int64) error) error {
 	theirs := make(map[string]datastore.Object)
-	return stream.Call(ctx, b.Controller, method, struct{}{}, func(m message) error {
+	return stream.Call(ctx, b.Controller, Method, struct{}{}, func(m message) error {
 		for _, o := range m.Blocks {
 			theirs[o.Name] = o
 		}

@@ -17,8 +17,10 @@ import (
 	"github.com/underlay-cni/underlay/pkg/stream"
 )
 
+// Method sends the blocks of the calling node, and then their changes.
+const Method stream.Method[struct{}, message] = "own-blocks"
+
 const (
-	method stream.Method[struct{}, message] = "own-blocks"
 	// chunkSize is the number of blocks and names in a message.
 	chunkSize = 40
 	// bookmarkInterval is how often an agent gets the revision although its blocks stay as they are. An API server lets
@@ -62,7 +64,7 @@ func Serve(agents *stream.Server, cache *datastore.Cache) {
 		s.pending = append(s.pending, change{old.Name, old.Node, &updated})
 	})
 	cache.FollowBlockBatches(datastore.Selector{}, s.apply)
-	stream.Handle(agents, method, s.serve)
+	stream.Handle(agents, Method, s.serve)
 }
 
 // apply stores the changes of a batch, and wakes the calls of their nodes.

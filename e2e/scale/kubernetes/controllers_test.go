@@ -20,14 +20,17 @@ import (
 	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/pkg/addressset"
 	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
+	"github.com/underlay-cni/underlay/pkg/ownblocks"
 	"github.com/underlay-cni/underlay/pkg/stream"
 )
 
-// subscribers are the fake nodes as a controller sees them: each has a connection, and follows the sets of its pods. Unlike agents
-// they keep nothing, so each new call gets all sets again.
+// subscribers are the fake nodes as a controller sees them: each has a connection, and follows its blocks and the sets of its pods.
+// Unlike agents they keep nothing, so each new call gets all sets again.
 type subscribers struct {
 	// served is how many have all their sets from a call that goes on, and informed how many have got the address of a new pod.
 	served, informed atomic.Int64
+	// withBlocks is served for their blocks.
+	withBlocks atomic.Int64
 	// calls is how many have ended, and bytes counts the changes of all sets.
 	calls, bytes atomic.Int64
 }
@@ -52,12 +55,35 @@ func (c *cluster) subscribe(t *testing.T) *subscribers {
 	for _, client := range c.clients {
 		client.SetControllers(set.Spec.Controllers)
 		running.Go(func() { client.Run(t.Context()) })
-		running.Go(func() { s.follow(t.Context(), client) })
+		running.Go(func() { s.followSets(t.Context(), client) })
+		running.Go(func() { s.followBlocks(t.Context(), client) })
 	}
 	return s
 }
 
-func (s *subscribers) follow(ctx context.Context, client *stream.Client) {
+// complete returns how many have both.
+func (s *subscribers) complete() int { return int(min(s.served.Load(), s.withBlocks.Load())) }
+
+func (s *subscribers) followBlocks(ctx context.Context, client *stream.Client) {
+	type message struct{ Revision int64 } // that of the last one is not 0
+	var served bool
+	stream.Follow(ctx, client, stream.Method[struct{}, message](ownblocks.Method), func() struct{} { return struct{}{} },
+		func(m message) error {
+			if !served && m.Revision != 0 {
+				served = true
+				s.withBlocks.Add(1)
+			}
+			return nil
+		},
+		func(error) {
+			if served {
+				served = false
+				s.withBlocks.Add(-1)
+			}
+		})
+}
+
+func (s *subscribers) followSets(ctx context.Context, client *stream.Client) {
 	var served, informed bool
 	stream.Follow(ctx, client, addressset.Method, func() addressset.Request { return addressset.Request{Primary: true} },
 		func(m addressset.Message) error {
@@ -135,15 +161,15 @@ func (c *cluster) controllerMemory(t *testing.T) {
 		report(t, "CPU of the leader, s", (cpu(t, leader.Process) - before).Seconds())
 	}
 	var s *subscribers
-	measure(fmt.Sprintf("%d nodes connect to two controllers, until all have their sets", c.nodes),
-		func() { s = c.subscribe(t) }, func() int { return int(s.served.Load()) })
+	measure(fmt.Sprintf("%d nodes connect to two controllers, until all have their sets and blocks", c.nodes),
+		func() { s = c.subscribe(t) }, func() int { return s.complete() })
 	// Each node has a pod that admits a tenth of the cluster.
 	atLeast(t, "control: changes for each node, bytes", int(s.bytes.Load())/c.nodes, 4*c.pods/teams)
 	atMost(t, "standby: peak RSS, MiB", peakMemory(t, standby.Process), 1024)
 
 	measure("the standby is killed, until the leader serves all", func() { must(t, standby.Kill()) },
-		func() int { return min(leader.agents(t)-2, int(s.served.Load())) }) // beside the two agents that still run
-	report(t, "calls that have ended", s.calls.Load())
+		func() int { return min(leader.agents(t)-2, s.complete()) }) // beside the two agents that still run
+	report(t, "calls for sets that have ended", s.calls.Load())
 	p := newPod(0, "newcomer")
 	p.Spec.NodeName, p.Status = fakeName(0), running(newcomer)
 	measure("a pod that all nodes admit starts, until all know it", func() { c.put(t, stored(p)) }, func() int { return int(s.informed.Load()) })

@@ -77,11 +77,11 @@ func TestScale(t *testing.T) {
 	c := newCluster(t, wanted)
 	t.Run("agent", c.agent)
 	t.Run("admission", c.admission)
-	t.Run("pods", c.otherPods)
-	t.Run("heartbeats", c.heartbeats)
 	t.Run("pool", c.fullPool)
 	t.Run("spares", c.spares)
 	t.Run("segment", c.segments)
+	t.Run("pods", c.otherPods)
+	t.Run("heartbeats", c.heartbeats)
 	t.Run("idle", c.idleRequests) // since the start, so it follows the parts without faults
 	t.Run("watches", c.watches)
 	t.Run("pause", c.pause)

@@ -9,6 +9,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
 )
 
 // ownPods is the most pods that a kubelet runs by default.
@@ -47,6 +49,20 @@ func (c *cluster) waitIsolated(t *testing.T, n *node) {
 		}
 		return err
 	})
+}
+
+// waitSettled waits until the busy node has released the spares that it has claimed during its many ADDs, but for one.
+func (c *cluster) waitSettled(t *testing.T) {
+	t.Helper()
+	c.wait(t, func() error {
+		var blocks v1alpha1.IPBlockList
+		err := c.call(t, "GET", ourAPI+"ipblocks?fieldSelector=spec.node="+c.busy.Name, nil, &blocks)
+		if spares := len(blocks.Items) - len(c.busy.pods); spares > 1 {
+			err = fmt.Errorf("%s has %d spares", c.busy.Name, spares)
+		}
+		return err
+	})
+	c.waitQuiet(t, c.busy.Name, 500*time.Millisecond)
 }
 
 // agent: the agent of a guarded flat network is small, also when it starts beside running pods.
@@ -158,10 +174,11 @@ func (c *cluster) otherPods(t *testing.T) {
 		atMost(t, "events of these pods from the API server", c.proxy.found(n.Name), 0)
 		return received()
 	}
+	c.waitSettled(t)
 	catchUp()
 	began := time.Now()
 	received := run("unnamed", unnamedApp, "none")
-	atMost(t, "from the controller, bytes", received.controllers, oneMessage+pings(began))
+	atMost(t, "from the controller, bytes", received.controllers, oneMessage+keepAlives(began))
 	atLeast(t, "control: events of these pods to the controllers", c.proxy.found(controllerPrefix), 1)
 	received = run("named", namedApp, appName(namedApp))
 	atLeast(t, "control: from the controller, bytes", received.controllers, 4*count)
@@ -171,8 +188,12 @@ func (c *cluster) otherPods(t *testing.T) {
 // oneMessage is the most bytes that the controller needs for one address of a set.
 const oneMessage = 400
 
-// pings returns the most bytes that HTTP/2 pings and their answers may have taken since a time: 39 each, with TLS.
-func pings(since time.Time) int { return 2 * 39 * (1 + int(time.Since(since)/(10*time.Second))) }
+// keepAlives returns the most bytes that a controller may have sent by the clock since a time, with TLS: the answer to a ping of
+// HTTP/2 every 10 seconds, and the revision of the node's blocks every 30.
+func keepAlives(since time.Time) int {
+	times := func(interval time.Duration) int { return 1 + int(time.Since(since)/interval) }
+	return 39*times(10*time.Second) + 80*times(30*time.Second)
+}
 
 // watches: only the controllers read all pods, each once.
 func (c *cluster) watches(t *testing.T) {

@@ -30,6 +30,7 @@ func (c *cluster) touch(t *testing.T, n *node) {
 func (c *cluster) heartbeats(t *testing.T) {
 	const count = 100
 	member := c.startMember(t, c.pools[smallSegment])
+	c.waitSettled(t)
 	c.touch(t, c.busy) // the control: what an agent does receive is found
 	c.proxy.search(fakePrefix)
 	began, received := time.Now(), c.busy.meter(t)
@@ -44,7 +45,7 @@ func (c *cluster) heartbeats(t *testing.T) {
 		return nil
 	})
 	report(t, fmt.Sprintf("%d writes each of other Nodes, Leases and NodeStates: from the API server, bytes", count), received().server)
-	atMost(t, "from the controller, bytes", received().controllers, pings(began))
+	atMost(t, "from the controller, bytes", received().controllers, keepAlives(began))
 	atMost(t, "events of other nodes to a guarded agent", c.proxy.found(c.busy.Name), 0)
 	atMost(t, "events of other nodes to a member of a segment", c.proxy.found(member.Name), 0)
 }
@@ -61,9 +62,8 @@ func (c *cluster) idleRequests(t *testing.T) {
 // pause: when the API server has been away, no agent writes what other agents would receive.
 func (c *cluster) pause(t *testing.T) {
 	nodes := []*node{c.busy, c.idle, c.startMember(t, c.pools[smallSegment])}
-	// A node releases spares half a minute after many ADDs, and the last one ten minutes after its last ADD. Neither may fall
-	// into the pause.
-	time.Sleep(time.Until(c.idleSince.Add(time.Minute)))
+	c.waitSettled(t)
+	// A node releases its last spare ten minutes after its last ADD. That must not fall into the pause.
 	for _, n := range []*node{c.busy, c.idle} {
 		p := n.schedule(t, newPod(unnamedApp, n.Name+"-last"))
 		must(t, p.add(t, c.configuration(t, primary)))
