@@ -243,7 +243,7 @@ func (a *agent) addKubernetesTasks(policies *enforcer.Config) error {
 	policies.OnDemand = true
 	policies.Watch = func(ctx context.Context, changed func()) enforcer.Source {
 		return cluster.WatchPolicies(ctx, changed, kube.PoliciesConfig{Controller: a.controller,
-			SetsFile: filepath.Join(a.RunDir, "address-sets.json"), WithServices: !guard.HasHook(a.RunDir)})
+			SetsFile: filepath.Join(a.RunDir, "address-sets.json"), NeedsServices: func() bool { return guard.LacksHook(a.RunDir) }})
 	}
 	return nil
 }

@@ -22,6 +22,12 @@ func HasHook(runDir string) bool {
 	return err == nil
 }
 
+// LacksHook reports whether the programs are loaded, and the kernel cannot run the hook. Before they are, that is not known.
+func LacksHook(runDir string) bool {
+	_, err := os.Stat(pinsOf(runDir))
+	return err == nil && !HasHook(runDir)
+}
+
 func withoutHook(spec *ebpf.CollectionSpec) *ebpf.CollectionSpec {
 	others := *spec
 	others.Programs = maps.Clone(spec.Programs)

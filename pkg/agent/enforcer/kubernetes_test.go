@@ -49,7 +49,7 @@ func TestKubernetesProblems(t *testing.T) {
 			}
 		}
 		b.Task.source, b.OnDemand, b.Watch = nil, tt.local, func(ctx context.Context, changed func()) Source {
-			return c.WatchPolicies(ctx, changed, kube.PoliciesConfig{WithServices: true})
+			return c.WatchPolicies(ctx, changed, kube.PoliciesConfig{NeedsServices: func() bool { return true }})
 		}
 		problems := func() string {
 			err := b.syncNow(func(now *state.Snapshot) {

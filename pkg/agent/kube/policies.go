@@ -30,8 +30,9 @@ type PoliciesConfig struct {
 	// Controller sends the address sets, which SetsFile keeps for the next agent.
 	Controller *stream.Client
 	SetsFile   string
-	// WithServices is for a host whose policies do not see the translation of Services; see guard.HasHook.
-	WithServices bool
+	// NeedsServices reports whether the policies of the host do not see the translation of Services; see guard.LacksHook. That
+	// is known only after the first guarded ADD has loaded the programs. nil is never.
+	NeedsServices func() bool
 }
 
 // Policies are the network policies of the cluster, and what they depend on. Of the pods of other nodes, they have only the
@@ -42,8 +43,9 @@ type Policies struct {
 	sets   *addressset.Subscription
 	// stores has the sets of the secondary networks with guarded pods, and by "" those of the primary one.
 	stores map[string]*policy.SetStore
-	// services is nil without PoliciesConfig.WithServices.
-	services *services
+	// services is nil without needsServices, which is that of PoliciesConfig.
+	services      *services
+	needsServices func() bool
 	// invalid are policies whose authors get events.
 	invalid chan *policy.PolicyError
 	// unused are policies that do not apply where their authors may expect it.
@@ -86,8 +88,8 @@ func (c *Client) WatchPolicies(ctx context.Context, changed func(), conf Policie
 			changed()
 		}
 	})
-	if conf.WithServices {
-		p.services = newServices(ctx, c, changed)
+	if conf.NeedsServices != nil {
+		p.services, p.needsServices = newServices(ctx, c, changed), conf.NeedsServices
 	}
 	go p.recordInvalid(ctx)
 	return p

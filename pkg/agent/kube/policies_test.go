@@ -225,7 +225,7 @@ func TestServicesOnDemand(t *testing.T) {
 		f := newFixture(t)
 		f.addPod("a")
 		f.create(serviceResource, "kind: Service, metadata: {namespace: shop, name: web}, spec: {clusterIPs: [10.96.0.1]}")
-		f.watch(PoliciesConfig{WithServices: true})
+		f.watch(PoliciesConfig{NeedsServices: func() bool { return true }})
 		for i, spec := range []string{"{}", "{podSelector: {matchLabels: {app: other}}, policyTypes: [Egress]}", "{policyTypes: [Egress]}"} {
 			f.create(kubepolicy.PolicyResource, fmt.Sprintf("kind: NetworkPolicy, metadata: {namespace: shop, name: p%d}, spec: %s", i, spec))
 			in := f.input("pods", guarded("a", "pods", "eth0"))

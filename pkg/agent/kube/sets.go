@@ -53,7 +53,7 @@ func (p *Policies) wantSets(attachments []ipam.AttachmentRecord) error {
 			}
 		}
 	}
-	if p.services != nil && !p.services.need(egress) {
+	if p.services != nil && !p.services.need(egress && p.needsServices()) {
 		return policy.ErrPending
 	}
 	lack := p.sets.Want(stores[""] != nil, secondary, wants)
