@@ -108,20 +108,20 @@ func (s *subscribers) followSets(ctx context.Context, client *stream.Client) {
 		})
 }
 
-// agents returns how many are connected to a controller.
-func (r *controller) agents(t *testing.T) int {
+// metric returns the value of a metric without labels.
+func (r *controller) metric(t *testing.T, name string) float64 {
 	response, err := (&http.Client{Transport: &http.Transport{DisableKeepAlives: true}}).Get("http://" + r.metrics + "/metrics")
 	must(t, err)
 	defer response.Body.Close()
 	text, err := io.ReadAll(response.Body)
 	must(t, err)
-	found := regexp.MustCompile(`(?m)^underlay_controller_agents (\d+)$`).FindSubmatch(text)
+	found := regexp.MustCompile(`(?m)^` + name + ` (.+)$`).FindSubmatch(text)
 	if found == nil {
-		t.Fatalf("the metrics of %s lack the agents:\n%s", r.Name, text)
+		t.Fatalf("the metrics of %s lack %s:\n%s", r.Name, name, text)
 	}
-	n, err := strconv.Atoi(string(found[1]))
+	value, err := strconv.ParseFloat(string(found[1]), 64)
 	must(t, err)
-	return n
+	return value
 }
 
 // roles returns the controller that has renewed the Lease of the leader last, and the other one.
@@ -147,6 +147,7 @@ func (c *cluster) controllerMemory(t *testing.T) {
 	report(t, "leader: CPU since its start, s", cpu(t, leader.Process).Seconds())
 	report(t, "standby: CPU since its start, s", cpu(t, standby.Process).Seconds())
 	report(t, "leader without the fake nodes: peak RSS, MiB", peakMemory(t, leader.Process))
+	report(t, "its heap at the next collection, MiB", leader.metric(t, "go_memstats_next_gc_bytes")/(1<<20))
 	// measure reports what an action costs until a count has reached all nodes.
 	measure := func(what string, act func(), count func() int) {
 		began, before := time.Now(), cpu(t, leader.Process)
@@ -168,11 +169,13 @@ func (c *cluster) controllerMemory(t *testing.T) {
 	atMost(t, "standby: peak RSS, MiB", peakMemory(t, standby.Process), 1024)
 
 	measure("the standby is killed, until the leader serves all", func() { must(t, standby.Kill()) },
-		func() int { return min(leader.agents(t)-2, s.complete()) }) // beside the two agents that still run
+		func() int { return min(int(leader.metric(t, "underlay_controller_agents"))-2, s.complete()) }) // beside the two agents that still run
 	report(t, "calls for sets that have ended", s.calls.Load())
 	p := newPod(0, "newcomer")
 	p.Spec.NodeName, p.Status = fakeName(0), running(newcomer)
 	measure("a pod that all nodes admit starts, until all know it", func() { c.put(t, stored(p)) }, func() int { return int(s.informed.Load()) })
 	atMost(t, "leader with all nodes: peak RSS, MiB", peakMemory(t, leader.Process), 1024)
+	report(t, "its heap at the next collection, MiB", leader.metric(t, "go_memstats_next_gc_bytes")/(1<<20))
+	report(t, "its stacks, MiB", leader.metric(t, "go_memstats_stack_inuse_bytes")/(1<<20))
 	c.busy.waitReady(t)
 }

@@ -1,10 +1,12 @@
 package kubernetes_test
 
 import (
+	"errors"
 	"fmt"
 	"net"
 	"net/netip"
 	"os"
+	"slices"
 	"strconv"
 	"testing"
 	"time"
@@ -53,8 +55,29 @@ func (c *cluster) startNodes(t *testing.T, count int) (nodes []*node) {
 	}
 	for _, n := range nodes {
 		n.waitReady(t)
+		n.waitReported(t)
 	}
 	return nodes
+}
+
+// waitReported waits until the agent has written to its NodeState and its Node that all networks work. Its start causes no more
+// requests after that.
+func (n *node) waitReported(t *testing.T) {
+	t.Helper()
+	n.cluster.wait(t, func() error {
+		var state v1alpha1.NodeState
+		var object corev1.Node
+		err := errors.Join(n.cluster.call(t, "GET", ourAPI+"nodestates/"+n.Name, nil, &state),
+			n.cluster.call(t, "GET", "/api/v1/nodes/"+n.Name, nil, &object))
+		for name := range n.cluster.pools {
+			_, advertised := object.Status.Capacity[corev1.ResourceName(v1alpha1.ResourceName(name))]
+			isReady := func(s v1alpha1.NodeNetwork) bool { return string(s.Name) == name && s.Ready }
+			if !advertised || !slices.ContainsFunc(state.Status.Networks, isReady) || state.Status.ProblemCount > 0 {
+				return errors.Join(err, fmt.Errorf("network %s on %s: %+v, capacity %v", name, n.Name, state.Status, object.Status.Capacity))
+			}
+		}
+		return err
+	})
 }
 
 // waitReady waits until the agent is ready, and reports no problem, such as that it has no controller.

@@ -201,6 +201,9 @@ func (c *cluster) watches(t *testing.T) {
 		return r.Resource == "pods" && (r.Verb == "watch" || r.Verb == "list") && r.Name == "" && !strings.Contains(r.fields, "spec.nodeName="+r.client)
 	}
 	atMost(t, "lists and watches of other nodes' pods that agents have ever sent", len(only(c.proxy.since(0, agentPrefix), ofAllPods)), 0)
+	// These change with the pods. Agents need them only on Linux before 6.4.
+	ofServices := func(r request) bool { return r.Resource == "services" || r.Resource == "endpointslices" }
+	atMost(t, "the same of Services and EndpointSlices", len(only(c.proxy.since(0, agentPrefix), ofServices)), 0)
 	var open []request
 	c.wait(t, func() error { // a controller may be between two watches
 		if open = only(c.proxy.since(0, ""), func(r request) bool { return r.open && ofAllPods(r) }); len(open) < len(c.controllers) {
