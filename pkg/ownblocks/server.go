@@ -112,10 +112,10 @@ func (s *server) serve(ctx context.Context, node datastore.NodeID, _ struct{}, s
 			delete(s.triggers, node)
 		}
 	}()
-	sent, sentRevision := make(map[string]datastore.Meta), int64(0)
+	sent, sentRevision := make(map[string]int64), int64(0)
 	for {
 		s.mu.Lock()
-		changed, deleted := difference(sent, s.blocks[node], func(b *datastore.Block) datastore.Meta { return b.Meta })
+		changed, deleted := difference(sent, s.blocks[node], func(b *datastore.Block) int64 { return b.Revision })
 		revision, replaced := s.revision, s.triggers[node] != trigger
 		s.mu.Unlock()
 		switch {
@@ -147,7 +147,7 @@ func (s *server) serve(ctx context.Context, node datastore.NodeID, _ struct{}, s
 }
 
 // difference returns what has changed since known, and brings that up to date.
-func difference[T any](known map[string]datastore.Meta, now map[string]T, meta func(T) datastore.Meta) (changed []T, deleted []string) {
+func difference[T any, V comparable](known map[string]V, now map[string]T, version func(T) V) (changed []T, deleted []string) {
 	for name := range known {
 		if _, exists := now[name]; !exists {
 			deleted = append(deleted, name)
@@ -155,8 +155,8 @@ func difference[T any](known map[string]datastore.Meta, now map[string]T, meta f
 		}
 	}
 	for name, o := range now {
-		if known[name] != meta(o) {
-			changed, known[name] = append(changed, o), meta(o)
+		if known[name] != version(o) {
+			changed, known[name] = append(changed, o), version(o)
 		}
 	}
 	return changed, deleted

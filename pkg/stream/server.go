@@ -11,6 +11,7 @@ import (
 	"net"
 	"net/http"
 	"net/netip"
+	"slices"
 	"sync"
 	"time"
 
@@ -80,7 +81,7 @@ func Handle[Request, Message any](s *Server, m Method[Request, Message],
 			return
 		}
 		node, _ := peerOf(*r.TLS)
-		response, encoder := http.NewResponseController(w), json.NewEncoder(w)
+		response, encoder := http.NewResponseController(w), json.NewEncoder(smallFrames{w})
 		err := f(r.Context(), datastore.NodeID(node), request, func(message Message) error {
 			// HTTP/2 supports deadlines.
 			_ = response.SetWriteDeadline(time.Now().Add(sendTimeout))
@@ -96,6 +97,19 @@ func Handle[Request, Message any](s *Server, m Method[Request, Message],
 			_ = response.Flush() // a response without a body has no trailers
 		}
 	})
+}
+
+// smallFrames writes in pieces. A connection keeps a buffer as large as its largest frame: 80 MB for 5,000 agents with frames of 16 KiB.
+type smallFrames struct{ http.ResponseWriter }
+
+func (w smallFrames) Write(text []byte) (n int, err error) {
+	for piece := range slices.Chunk(text, 4<<10) {
+		written, err := w.ResponseWriter.Write(piece)
+		if n += written; err != nil {
+			return n, err
+		}
+	}
+	return n, nil
 }
 
 // Agents returns the number of nodes that are connected.

@@ -4,8 +4,11 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"maps"
 	"slices"
+	"sync/atomic"
 
+	"github.com/cespare/xxhash/v2"
 	corev1 "k8s.io/api/core/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/runtime"
@@ -29,7 +32,8 @@ func WatchAddressSets(ctx context.Context, client *Client, nodes *Nodes) *Addres
 	var policies *kubepolicy.Policies
 	s := &AddressSets{Index: addressset.NewIndex(func(namespace string) []*kubepolicy.Policy { return policies.In(namespace) })}
 	policies = kubepolicy.Watch(ctx, client.dynamic, client.metadata, s.PoliciesChanged)
-	pods := informer.Of(client.pods, podPages{client.pods}, &corev1.Pod{}, "", toSlimPod)
+	slim := new(slimmer)
+	pods := informer.Of(client.pods, podPages{client.pods, slim}, &corev1.Pod{}, "", slim.transform)
 	namespaces := informer.Of(client.namespaces, client.namespaces, &corev1.Namespace{}, "", trimNamespace)
 	s.synced = []cache.InformerSynced{policies.Synced, informer.Follow(nodes.informer, s.setNode),
 		follow(ctx, informer.NewOptional(pods), s.setPod), follow(ctx, informer.NewOptional(namespaces), s.setNamespace),
@@ -101,15 +105,32 @@ type slimPod struct {
 	resourceVersion string
 }
 
-func toSlimPod(o any) (any, error) {
+// slimmer makes slim pods. Those of a workload have equal labels, and share one map, which saves 50 MB for 150,000 pods.
+type slimmer struct {
+	// labels has the last map of each hash.
+	labels [1 << 14]atomic.Pointer[map[string]string]
+}
+
+func (s *slimmer) transform(o any) (any, error) {
 	if pod, ok := o.(*corev1.Pod); ok {
-		return newSlimPod(pod), nil
+		return s.slim(pod), nil
 	}
 	return o, nil
 }
 
-func newSlimPod(pod *corev1.Pod) *slimPod {
-	return &slimPod{kubepolicy.PodOf(pod), pod.ResourceVersion}
+func (s *slimmer) slim(pod *corev1.Pod) *slimPod {
+	p := &slimPod{kubepolicy.PodOf(pod), pod.ResourceVersion}
+	var hash uint64
+	for key, value := range p.Labels {
+		hash += xxhash.Sum64String(key + "=" + value)
+	}
+	slot := &s.labels[hash%uint64(len(s.labels))]
+	if last := slot.Load(); last != nil && maps.Equal(*last, p.Labels) {
+		p.Labels = *last
+	} else {
+		slot.Store(new(p.Labels))
+	}
+	return p
 }
 
 // GetObjectMeta implements metav1.ObjectMetaAccessor. Keeping an ObjectMeta would take 30 MB for 150,000 pods.
@@ -127,6 +148,7 @@ func (p *slimPod) DeepCopyObject() runtime.Object { return p }
 // last, which takes gigabytes.
 type podPages struct {
 	resource[*corev1.Pod, *corev1.PodList]
+	*slimmer
 }
 
 // podsPerPage is the default of client-go.
@@ -141,7 +163,7 @@ func (p podPages) List(ctx context.Context, _ metav1.ListOptions) (*metav1.List,
 			return nil, err
 		}
 		for i := range page.Items {
-			all.Items = append(all.Items, runtime.RawExtension{Object: newSlimPod(&page.Items[i])})
+			all.Items = append(all.Items, runtime.RawExtension{Object: p.slim(&page.Items[i])})
 		}
 		if all.ResourceVersion, o.Continue = page.ResourceVersion, page.Continue; o.Continue == "" {
 			return all, nil
