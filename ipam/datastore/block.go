@@ -8,6 +8,7 @@ import (
 	"strconv"
 	"strings"
 	"time"
+	"unique"
 
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
@@ -91,7 +92,7 @@ var blocks = converter[Block]{BlockKind,
 			return Block{}, ipam.FieldErrorf("spec.cidr", "%q is not a prefix", s.CIDR)
 		}
 		b := Block{o.Meta, BlockSpec{
-			Pool: s.PoolUID, PoolName: string(s.Pool), CIDR: cidr, Node: NodeID(s.Node), Ledger: s.Ledger,
+			Pool: shared(s.PoolUID), PoolName: shared(string(s.Pool)), CIDR: cidr, Node: NodeID(shared(s.Node)), Ledger: shared(s.Ledger),
 			Owner: s.Owner, InUse: s.InUse, MAC: string(s.MAC), ReservedAt: timeOf(s.ReservedAt), ReleaseRequestedAt: timeOf(s.ReleaseRequestedAt),
 		}}
 		if r := s.Reservation; r != nil {
@@ -100,6 +101,9 @@ var blocks = converter[Block]{BlockKind,
 		return b, b.check()
 	},
 }
+
+// shared returns a copy of a text that equal ones mostly share: a controller has 150,000 blocks, with few pools and nodes.
+func shared(text string) string { return unique.Make(text).Value() }
 
 func microTime(t time.Time) *metav1.MicroTime {
 	if t.IsZero() {

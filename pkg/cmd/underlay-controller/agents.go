@@ -21,26 +21,32 @@ import (
 	"github.com/underlay-cni/underlay/pkg/stream"
 )
 
+// patience is how long a source may fail before agents are told. A watch that is opened again is no reason for thousands to move.
+const patience = 5 * time.Second
+
 // agents is the part of a replica that serves agents, whether or not it leads.
 type agents struct {
 	*stream.Server
 	key   stream.Key
 	cache *datastore.Cache
 	log   *slog.Logger
-	// sources each return an error until what a handler needs has been read.
+	// sources each return an error until what a handler needs has been read, and while it is out of date.
 	sources []func() error
 	serving atomic.Bool
+	// lastCurrent is when stale last found no error.
+	lastCurrent time.Time
 }
 
 func newAgents(cache *datastore.Cache, log *slog.Logger) *agents {
 	a := &agents{key: stream.NewKey("underlay-controller"), cache: cache, log: log}
-	a.Server = stream.NewServer(stream.ServerConfig{Key: a.key, Log: log, Stale: func() error { return cache.Status().Err },
+	a.Server = stream.NewServer(stream.ServerConfig{Key: a.key, Log: log, Stale: a.stale,
 		KeyOf: func(node datastore.NodeID) string { return cache.NodeState(node).Status.PublicKey }})
 	a.sources = append(a.sources, func() error {
-		if status := cache.Status(); !status.Synced {
+		status := cache.Status()
+		if !status.Synced {
 			return errors.Join(errors.New("the datastore has not been read yet"), status.Err)
 		}
-		return nil
+		return status.Err
 	})
 	return a
 }
@@ -50,6 +56,22 @@ func (a *agents) ready() error {
 	if a.serving.Load() {
 		return nil
 	}
+	return a.err()
+}
+
+// stale is stream.ServerConfig.Stale.
+func (a *agents) stale() error {
+	err := a.err()
+	if err == nil {
+		a.lastCurrent = time.Now()
+	}
+	if time.Since(a.lastCurrent) < patience {
+		return nil
+	}
+	return err
+}
+
+func (a *agents) err() error {
 	var errs []error
 	for _, source := range a.sources {
 		errs = append(errs, source())

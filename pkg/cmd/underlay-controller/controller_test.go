@@ -13,15 +13,27 @@ import (
 	"time"
 )
 
-// TestProbes: a controller is alive without the API server, and ready when it has found that another one leads.
+// TestProbes: a controller is alive without the API server, and ready when it has read the cluster, and found that
+// another one leads.
 func TestProbes(t *testing.T) {
 	var up atomic.Bool
-	api := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-		if !up.Load() {
+	api := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		w.Header().Set("Content-Type", "application/json")
+		switch path, query := r.URL.Path, r.URL.Query(); {
+		case !up.Load():
 			w.WriteHeader(http.StatusServiceUnavailable)
-			return
+		case strings.Contains(path, "/leases"):
+			fmt.Fprint(w, `{"metadata": {"name": "leader", "resourceVersion": "1"}, "spec": {"holderIdentity": "other", "leaseDurationSeconds": 3600}}`)
+		case strings.Contains(path, "cni.cncf.io"), query.Has("sendInitialEvents"):
+			w.WriteHeader(http.StatusNotFound)
+		case query.Has("watch"):
+			w.(http.Flusher).Flush()
+			<-r.Context().Done()
+		case strings.HasSuffix(path, "/networkpolicies"):
+			fmt.Fprint(w, `{"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicyList", "metadata": {"resourceVersion": "1"}}`)
+		default:
+			fmt.Fprint(w, `{"metadata": {"resourceVersion": "1"}}`)
 		}
-		fmt.Fprint(w, `{"metadata": {"name": "leader", "resourceVersion": "1"}, "spec": {"holderIdentity": "other", "leaseDurationSeconds": 3600}}`)
 	}))
 	defer api.Close()
 	kubeconfig, socket := filepath.Join(t.TempDir(), "kubeconfig"), "--probe-socket="+filepath.Join(t.TempDir(), "sock")

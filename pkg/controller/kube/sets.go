@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"maps"
 	"slices"
 	"sync/atomic"
@@ -13,6 +14,7 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/runtime"
 	"k8s.io/apimachinery/pkg/runtime/schema"
+	"k8s.io/apimachinery/pkg/watch"
 	"k8s.io/client-go/tools/cache"
 
 	"github.com/underlay-cni/underlay/pkg/addressset"
@@ -25,6 +27,7 @@ import (
 type AddressSets struct {
 	*addressset.Index
 	synced []cache.InformerSynced
+	pods   *podPages
 }
 
 // WatchAddressSets watches all pods, and what else the sets depend on, until ctx ends.
@@ -32,8 +35,8 @@ func WatchAddressSets(ctx context.Context, client *Client, nodes *Nodes) *Addres
 	var policies *kubepolicy.Policies
 	s := &AddressSets{Index: addressset.NewIndex(func(namespace string) []*kubepolicy.Policy { return policies.In(namespace) })}
 	policies = kubepolicy.Watch(ctx, client.dynamic, client.metadata, s.PoliciesChanged)
-	slim := new(slimmer)
-	pods := informer.Of(client.pods, podPages{client.pods, slim}, &corev1.Pod{}, "", slim.transform)
+	s.pods = &podPages{resource: client.pods, slimmer: new(slimmer)}
+	pods := informer.Of(client.pods, s.pods, &corev1.Pod{}, "", s.pods.transform)
 	namespaces := informer.Of(client.namespaces, client.namespaces, &corev1.Namespace{}, "", trimNamespace)
 	s.synced = []cache.InformerSynced{policies.Synced, informer.Follow(nodes.informer, s.setNode),
 		follow(ctx, informer.NewOptional(pods), s.setPod), follow(ctx, informer.NewOptional(namespaces), s.setNamespace),
@@ -48,10 +51,13 @@ func follow[T any](ctx context.Context, i *informer.Optional, f func(old, update
 	return func() bool { return synced() || i.IsMissing() }
 }
 
-// Err returns an error until all objects were read. Before, the sets are not complete.
+// Err returns an error until all objects were read, and while the pods cannot be followed.
 func (s *AddressSets) Err() error {
 	if slices.ContainsFunc(s.synced, func(synced cache.InformerSynced) bool { return !synced() }) {
 		return errors.New("the pods, Nodes, namespaces and network policies have not been read yet")
+	}
+	if err := s.pods.err.Load(); err != nil && *err != nil {
+		return fmt.Errorf("cannot watch the pods: %w", *err)
 	}
 	return nil
 }
@@ -149,13 +155,22 @@ func (p *slimPod) DeepCopyObject() runtime.Object { return p }
 type podPages struct {
 	resource[*corev1.Pod, *corev1.PodList]
 	*slimmer
+	// err is that of the last attempt to watch.
+	err atomic.Pointer[error]
+}
+
+// Watch remembers its error.
+func (p *podPages) Watch(ctx context.Context, o metav1.ListOptions) (watch.Interface, error) {
+	w, err := p.resource.Watch(ctx, o)
+	p.err.Store(&err)
+	return w, err
 }
 
 // podsPerPage is the default of client-go.
 const podsPerPage = 500
 
 // List returns all pods as slim ones. It names no resource version, with which the API server may ignore the limit.
-func (p podPages) List(ctx context.Context, _ metav1.ListOptions) (*metav1.List, error) {
+func (p *podPages) List(ctx context.Context, _ metav1.ListOptions) (*metav1.List, error) {
 	all := new(metav1.List)
 	for o := (metav1.ListOptions{Limit: podsPerPage}); ; {
 		page, err := p.resource.List(ctx, o)

@@ -2,11 +2,13 @@ package kube
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"path/filepath"
 	"slices"
 	"strconv"
+	"sync/atomic"
 	"testing"
 
 	corev1 "k8s.io/api/core/v1"
@@ -33,9 +35,10 @@ import (
 // pagedPods is an API server that cannot send a list as a watch, and lists only by pages, once gate is closed.
 type pagedPods struct {
 	fake[*corev1.Pod, *corev1.PodList]
-	pods   []corev1.Pod
-	gate   chan struct{}
-	events *watch.FakeWatcher
+	pods      []corev1.Pod
+	gate      chan struct{}
+	events    *watch.FakeWatcher
+	forbidden *atomic.Bool
 }
 
 func (p pagedPods) List(_ context.Context, o metav1.ListOptions) (*corev1.PodList, error) {
@@ -51,13 +54,16 @@ func (p pagedPods) List(_ context.Context, o metav1.ListOptions) (*corev1.PodLis
 }
 
 func (p pagedPods) Watch(context.Context, metav1.ListOptions) (watch.Interface, error) {
+	if p.forbidden.Load() {
+		return nil, errors.New("forbidden")
+	}
 	return p.events, nil
 }
 
 // TestAddressSets: a replica serves when it has read all pages of pods. Then the sets follow pods, namespaces and Nodes.
 func TestAddressSets(t *testing.T) {
 	t.Parallel()
-	pods := pagedPods{gate: make(chan struct{}), events: watch.NewFakeWithChanSize(1, false)}
+	pods := pagedPods{gate: make(chan struct{}), events: watch.NewFakeWithChanSize(1, false), forbidden: new(atomic.Bool)}
 	for i := range 2*podsPerPage + 1 {
 		pods.pods = append(pods.pods, corev1.Pod{ObjectMeta: metav1.ObjectMeta{Namespace: "shop", Name: fmt.Sprint(i)}, Spec: corev1.PodSpec{NodeName: "n1"},
 			Status: corev1.PodStatus{PodIPs: []corev1.PodIP{{IP: fmt.Sprintf("10.0.%d.%d", i/256, i%256)}}}})
@@ -130,4 +136,8 @@ func TestAddressSets(t *testing.T) {
 	members(len(pods.pods))
 	namespaces.Modify(&corev1.Namespace{ObjectMeta: metav1.ObjectMeta{Name: "shop"}})
 	members(1)
+
+	pods.forbidden.Store(true)
+	pods.events.Stop()
+	testutil.Eventually(t, "the error of the watch", func() bool { return fmt.Sprint(sets.Err()) == "cannot watch the pods: forbidden" })
 }
