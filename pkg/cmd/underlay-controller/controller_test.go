@@ -23,7 +23,7 @@ func TestProbes(t *testing.T) {
 		case !up.Load():
 			w.WriteHeader(http.StatusServiceUnavailable)
 		case strings.Contains(path, "/leases"):
-			fmt.Fprint(w, `{"metadata": {"name": "leader", "resourceVersion": "1"}, "spec": {"holderIdentity": "other", "leaseDurationSeconds": 3600}}`)
+			fmt.Fprint(w, `{"metadata": {"name": "leader", "uid": "u", "resourceVersion": "1"}, "spec": {"holderIdentity": "other", "leaseDurationSeconds": 3600}}`)
 		case strings.Contains(path, "cni.cncf.io"), query.Has("sendInitialEvents"):
 			w.WriteHeader(http.StatusNotFound)
 		case query.Has("watch"):
@@ -31,11 +31,13 @@ func TestProbes(t *testing.T) {
 			<-r.Context().Done()
 		case strings.HasSuffix(path, "/networkpolicies"):
 			fmt.Fprint(w, `{"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicyList", "metadata": {"resourceVersion": "1"}}`)
+		case strings.HasSuffix(path, "/customresourcedefinitions"):
+			fmt.Fprint(w, `{"apiVersion": "meta.k8s.io/v1", "kind": "PartialObjectMetadataList", "metadata": {"resourceVersion": "1"}}`)
 		default:
 			fmt.Fprint(w, `{"metadata": {"resourceVersion": "1"}}`)
 		}
 	}))
-	defer api.Close()
+	t.Cleanup(api.Close)
 	kubeconfig, socket := filepath.Join(t.TempDir(), "kubeconfig"), "--probe-socket="+filepath.Join(t.TempDir(), "sock")
 	text := fmt.Sprintf("{current-context: a, clusters: [{name: a, cluster: {server: %q}}], contexts: [{name: a, context: {cluster: a}}]}", api.URL)
 	if err := os.WriteFile(kubeconfig, []byte(text), 0o600); err != nil {
