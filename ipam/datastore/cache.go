@@ -99,6 +99,10 @@ func (c *Cache) SelectBlocks(user string, selectors ...Selector) { c.blocks.set(
 // list is complete.
 func (c *Cache) Blocks(s Selector) (all []Block, ok bool) { return c.blocks.get(s) }
 
+// Block returns the block of a name if all are selected; else, or if there is none, nil. It is the cache's own copy, so it takes
+// no memory to keep.
+func (c *Cache) Block(name string) *Block { return c.blocks.collection(Selector{}).named(name) }
+
 // FollowBlocks has the cache keep the blocks of a selector for good, and call f with each change of one, in order. old is zero for a new
 // block, and updated for one that was deleted. f first gets the blocks that the cache has already. It must not call the cache.
 func (c *Cache) FollowBlocks(s Selector, f func(old, updated Block)) {
@@ -140,13 +144,7 @@ func (c *Cache) NodeStates(s Selector) (all []NodeState, ok bool) { return c.nod
 
 // NodeState returns the state of a node if all are selected; else, or if it has none, the zero value.
 func (c *Cache) NodeState(id NodeID) NodeState {
-	all := c.nodeStates.collection(Selector{})
-	if all == nil {
-		return NodeState{}
-	}
-	all.mu.Lock()
-	defer all.mu.Unlock()
-	return all.objects[string(id)]
+	return valueOf(c.nodeStates.collection(Selector{}).named(string(id)))
 }
 
 // SelectBGPConfigurations has the cache keep all BGP configurations, which only agents need.
@@ -321,7 +319,7 @@ type collection[T interface{ meta() Meta }] struct {
 	selector Selector
 
 	mu      sync.Mutex
-	objects map[string]T
+	objects map[string]*T   // which do not change
 	sorted  []T             // nil after a list
 	stale   map[string]bool // the names whose objects have changed since sorted was made
 	invalid map[string]*InvalidObject
@@ -348,18 +346,28 @@ func (c *collection[T]) state() state {
 	return state{listed: c.listed, err: c.err, invalid: slices.Collect(maps.Values(c.invalid))}
 }
 
+// named returns nil if there is no such object, or c is nil.
+func (c *collection[T]) named(name string) *T {
+	if c == nil {
+		return nil
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.objects[name]
+}
+
 func (c *collection[T]) follow(f func(old, updated T)) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.followers = append(c.followers, f)
 	for _, o := range c.objects {
-		f(*new(T), o)
+		f(*new(T), *o)
 	}
 }
 
 // reportLocked passes two versions of an object to the followers, if they differ.
-func (c *collection[T]) reportLocked(old, updated T) {
-	if old.meta() != updated.meta() {
+func (c *collection[T]) reportLocked(before, after *T) {
+	if old, updated := valueOf(before), valueOf(after); old.meta() != updated.meta() {
 		for _, f := range c.followers {
 			f(old, updated)
 		}
@@ -393,7 +401,7 @@ func (c *collection[T]) all() []T {
 			rest = rest[1:]
 		}
 		if o, exists := c.objects[name]; exists {
-			next = append(next, o)
+			next = append(next, *o)
 		}
 	}
 	c.sorted, c.stale = append(next, rest...), make(map[string]bool)
@@ -450,7 +458,7 @@ func (c *collection[T]) canResume(ctx context.Context, revision int64) (bool, er
 	var newest Meta
 	c.mu.Lock()
 	for _, o := range c.objects {
-		if m := o.meta(); m.Revision > newest.Revision {
+		if m := (*o).meta(); m.Revision > newest.Revision {
 			newest = m
 		}
 	}
@@ -500,14 +508,14 @@ func (c *collection[T]) replace(l List, err error) {
 		return
 	}
 	before := c.objects
-	c.objects, c.invalid, c.sorted, c.listed = make(map[string]T, len(l.Objects)), make(map[string]*InvalidObject), nil, true
+	c.objects, c.invalid, c.sorted, c.listed = make(map[string]*T, len(l.Objects)), make(map[string]*InvalidObject), nil, true
 	for _, o := range l.Objects {
 		c.setLocked(o, before)
 		c.reportLocked(before[o.Name], c.objects[o.Name])
 		delete(before, o.Name)
 	}
 	for _, old := range before {
-		c.reportLocked(old, *new(T))
+		c.reportLocked(old, nil)
 	}
 }
 
@@ -527,7 +535,7 @@ func (c *collection[T]) apply(events []Event) (changed bool) {
 		current, exists := c.objects[e.Name]
 		c.reportLocked(old, current)
 		changed = changed || c.selector.Node != "" || existed != exists || invalid != len(c.invalid) ||
-			!reflect.DeepEqual(significant(old), significant(current))
+			!reflect.DeepEqual(significant(valueOf(old)), significant(valueOf(current)))
 		if c.sorted != nil {
 			c.stale[e.Name] = true
 		}
@@ -555,16 +563,24 @@ func significant(o any) any {
 }
 
 // setLocked stores one object. If it is invalid, setLocked keeps the version in before.
-func (c *collection[T]) setLocked(o Object, before map[string]T) {
+func (c *collection[T]) setLocked(o Object, before map[string]*T) {
 	v, err := c.read(o)
 	delete(c.invalid, o.Name)
 	var invalid *InvalidObject
 	if errors.As(err, &invalid) {
 		c.invalid[o.Name] = invalid
-		if v = before[o.Name]; v.meta().UID != o.UID {
+		if v = valueOf(before[o.Name]); v.meta().UID != o.UID {
 			delete(c.objects, o.Name)
 			return
 		}
 	}
-	c.objects[o.Name] = v
+	c.objects[o.Name] = &v
+}
+
+// valueOf returns the zero value for nil.
+func valueOf[T any](p *T) (value T) {
+	if p != nil {
+		value = *p
+	}
+	return value
 }

@@ -8,6 +8,7 @@
 package ownblocks
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"sync"
@@ -38,6 +39,7 @@ type message struct {
 
 // server is a controller's side.
 type server struct {
+	cache *datastore.Cache
 	// pending are the changes of the cache's current batch.
 	pending []change
 
@@ -51,17 +53,16 @@ type server struct {
 
 // change is one of a block.
 type change struct {
-	// oldName and oldNode are "" for a new block. updated is zero for one that was deleted.
-	oldName string
+	name string
+	// oldNode is "" for a new block.
 	oldNode datastore.NodeID
-	updated *datastore.Block
 }
 
 // Serve has a server answer agents with the blocks of a cache. Call it before the cache runs.
 func Serve(agents *stream.Server, cache *datastore.Cache) {
-	s := &server{blocks: make(map[datastore.NodeID]map[string]*datastore.Block), triggers: make(map[datastore.NodeID]chan struct{})}
+	s := &server{cache: cache, blocks: make(map[datastore.NodeID]map[string]*datastore.Block), triggers: make(map[datastore.NodeID]chan struct{})}
 	cache.FollowBlocks(datastore.Selector{}, func(old, updated datastore.Block) {
-		s.pending = append(s.pending, change{old.Name, old.Node, &updated})
+		s.pending = append(s.pending, change{cmp.Or(old.Name, updated.Name), old.Node})
 	})
 	cache.FollowBlockBatches(datastore.Selector{}, s.apply)
 	stream.Handle(agents, Method, s.serve)
@@ -75,15 +76,15 @@ func (s *server) apply(batch datastore.Batch) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, c := range s.pending {
-		if delete(s.blocks[c.oldNode], c.oldName); len(s.blocks[c.oldNode]) == 0 {
+		if delete(s.blocks[c.oldNode], c.name); len(s.blocks[c.oldNode]) == 0 {
 			delete(s.blocks, c.oldNode)
 		}
-		if node := c.updated.Node; node != "" {
-			if s.blocks[node] == nil {
-				s.blocks[node] = make(map[string]*datastore.Block)
+		if b := s.cache.Block(c.name); b != nil && b.Node != "" { // as it is at the end of the batch
+			if s.blocks[b.Node] == nil {
+				s.blocks[b.Node] = make(map[string]*datastore.Block)
 			}
-			s.blocks[node][c.updated.Name] = c.updated
-			notify(s.triggers[node])
+			s.blocks[b.Node][b.Name] = b
+			notify(s.triggers[b.Node])
 		}
 		notify(s.triggers[c.oldNode])
 	}

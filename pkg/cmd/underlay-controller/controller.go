@@ -40,9 +40,9 @@ import (
 const electionInterval = 2 * time.Second
 
 func main() {
-	// Most of the heap is caches, which stay. GOGC=50 halves the garbage beside them.
+	// Most of the heap is caches, which stay. With GOGC=25, the garbage beside them is a quarter of their size.
 	if os.Getenv("GOGC") == "" {
-		debug.SetGCPercent(50)
+		debug.SetGCPercent(25)
 	}
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	err := rootCommand().ExecuteContext(ctx)
