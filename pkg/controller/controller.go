@@ -54,6 +54,8 @@ type Kubernetes interface {
 	IsOff(context.Context, datastore.NodeID) (bool, error)
 	// OrdinalExists reports whether a StatefulSet has the ordinal of a pod, namespace/name. In doubt, it does.
 	OrdinalExists(ctx context.Context, pod string) (bool, error)
+	// SeemsOrdinal is OrdinalExists from a cache, which may be out of date. known is false until that has all StatefulSets.
+	SeemsOrdinal(pod string) (exists, known bool)
 	// Warn records an event about an object.
 	Warn(about datastore.Object, reason, message string)
 }

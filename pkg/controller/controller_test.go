@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"net/netip"
 	"slices"
+	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -221,6 +222,10 @@ func (k *fakeKubernetes) OrdinalExists(_ context.Context, pod string) (bool, err
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	return pod != k.gone, nil
+}
+
+func (k *fakeKubernetes) SeemsOrdinal(pod string) (exists, known bool) {
+	return strings.HasSuffix(pod, "-0"), true
 }
 
 // byName is the reservation of a container's name.

@@ -51,6 +51,7 @@ func (t *term) syncPools(ctx context.Context, c *cluster) map[string]datastore.P
 			status.Conditions = with(status.Conditions, p.Meta, metav1.Condition{
 				Type: v1alpha1.ConditionQuotaExceeded, Status: metav1.ConditionTrue, Reason: v1alpha1.ConditionQuotaExceeded, Message: excess})
 		}
+		status.Conditions = t.withNotReserved(status.Conditions, c, p)
 		if p.Status.Usable > 0 || t.hasWaited("new "+p.UID, newPoolDelay) {
 			t.writePoolStatus(ctx, p, status)
 		}

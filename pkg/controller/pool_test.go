@@ -181,6 +181,47 @@ func TestQuotaExceeded(t *testing.T) {
 	})
 }
 
+// TestNotReserved: a pool that becomes sticky names the owners that run without a reservation, until they have restarted.
+func TestNotReserved(t *testing.T) {
+	for name, tt := range map[string]struct {
+		kubernetes   *fakeKubernetes
+		owner, other string
+	}{
+		"Kubernetes":  {&fakeKubernetes{}, "shop/db-0", "shop/bare"},
+		"plain hosts": {nil, "db", "3f1c2a7d4f1c2a7d"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			run(t, func(f *fixture) {
+				f.kubernetes = tt.kubernetes
+				f.node("host1", "host1")
+				pool := f.put(datastore.PoolKind, "lan", lan)
+				want := func(want string) {
+					f.Helper()
+					f.during(settle)
+					if got := f.condition(datastore.PoolKind, "lan", v1alpha1.ConditionNotReserved); got != want {
+						f.Errorf("got %q, want %q", got, want)
+					}
+				}
+				b := f.block(pool, "192.0.2.2", datastore.BlockSpec{Node: "host1", Owner: tt.owner, InUse: true})
+				f.block(pool, "192.0.2.3", datastore.BlockSpec{Node: "host1", Owner: tt.other, InUse: true})
+				f.block(pool, "192.0.2.4", datastore.BlockSpec{Node: "host1", Owner: "shop/ended-0"})
+				f.start()
+				want("")
+				f.put(datastore.PoolKind, "lan", lan+", sticky: true")
+				want("True NotReserved: addresses from before the pool was sticky are in use, and not reserved: 192.0.2.2 by " + tt.owner +
+					" on host1; restart these owners: each then reserves an address, which may be another one")
+				b.Reservation = byName
+				_, err := f.client.UpdateBlock(f.Context(), b)
+				f.must(err)
+				want("")
+				if f.kubernetes != nil {
+					f.wantEvents("IPPool lan NotReserved")
+				}
+			})
+		})
+	}
+}
+
 // TestRemovedAddresses: a change that takes addresses from containers is reported until these have ended, also if no controller
 // has run at the time.
 func TestRemovedAddresses(t *testing.T) {

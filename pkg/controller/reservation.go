@@ -3,10 +3,16 @@ package controller
 import (
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"time"
 
+	"k8s.io/apimachinery/pkg/api/meta"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+
+	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/datastore"
+	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
 )
 
 // maxDeletions is how many reservations an action deletes. The rest of the sync waits meanwhile.
@@ -54,4 +60,39 @@ func (t *term) deleteOrphans(ctx context.Context, blocks []datastore.Block) erro
 		}
 	}
 	return nil
+}
+
+// withNotReserved returns conditions with or without ConditionNotReserved. Only an ADD reserves an address, so the owners that ran
+// when a pool became sticky have none.
+func (t *term) withNotReserved(conditions []metav1.Condition, c *cluster, p datastore.Pool) []metav1.Condition {
+	var lacking []datastore.Block
+	for _, b := range c.blocksOf[p.UID] {
+		if !p.Spec.Sticky || !b.InUse || b.Node == "" || b.Owner == "" || !b.Reservation.IsZero() {
+			continue
+		}
+		reserves, known := !ipam.IsGenerated(b.Owner), true
+		if t.kubernetes != nil && ipam.IsPod(b.Owner) {
+			reserves, known = t.kubernetes.SeemsOrdinal(b.Owner)
+		}
+		if !known {
+			return conditions
+		}
+		if reserves {
+			lacking = append(lacking, b)
+		}
+	}
+	if len(lacking) == 0 {
+		meta.RemoveStatusCondition(&conditions, v1alpha1.ConditionNotReserved)
+		return conditions
+	}
+	slices.SortFunc(lacking, func(a, b datastore.Block) int { return a.CIDR.Compare(b.CIDR) })
+	var names []string
+	for _, b := range lacking[:min(len(lacking), maxNames)] {
+		names = append(names, c.describe(b))
+	}
+	return with(conditions, p.Meta, metav1.Condition{
+		Type: v1alpha1.ConditionNotReserved, Status: metav1.ConditionTrue, Reason: v1alpha1.ConditionNotReserved,
+		Message: fmt.Sprintf("addresses from before the pool was sticky are in use, and not reserved: %s; restart these owners: each then "+
+			"reserves an address, which may be another one", enumerate(names, len(lacking))),
+	})
 }

@@ -64,6 +64,10 @@ const ConditionRemovedAddressesInUse = "RemovedAddressesInUse"
 // quota allows: the quota was lowered, or nodes have taken the last addresses at the same moment.
 const ConditionQuotaExceeded = "QuotaExceeded"
 
+// ConditionNotReserved is the type and the reason of a condition that a sticky IPPool has while owners run with addresses that
+// they got before it was sticky.
+const ConditionNotReserved = "NotReserved"
+
 // ConditionClientAddressPreserved is the type of a condition of a macvlan or ipvlan Network whose pods reach Services. It says
 // whether a server sees the address of the client pod. It has no effect on ConditionReady.
 const ConditionClientAddressPreserved = "ClientAddressPreserved"

@@ -303,7 +303,7 @@ type IPPoolStatus struct {
 
 	// Conditions has the type Ready, which is True if containers get addresses of the pool. RemovedAddressesInUse is there
 	// while containers use addresses that the pool no longer has, and names them. QuotaExceeded is there while a quota is
-	// exceeded.
+	// exceeded, and NotReserved while owners run with addresses that they got before the pool was sticky.
 	// +kubebuilder:validation:MaxItems=8
 	// +listType=map
 	// +listMapKey=type

@@ -46,15 +46,11 @@ func (o *owners) run(ctx context.Context, changed func()) {
 
 // OrdinalExists implements controller.Kubernetes. The cache may lack a new StatefulSet, so only the API server can say no.
 func (o *owners) OrdinalExists(ctx context.Context, pod string) (bool, error) {
-	dash := strings.LastIndexByte(pod, '-')
-	ordinal, err := strconv.Atoi(pod[dash+1:])
-	key := pod[:max(dash, 0)]
-	namespace, name, _ := strings.Cut(key, "/")
-	if err != nil || name == "" {
+	namespace, name, ordinal, ok := splitOrdinal(pod)
+	if !ok {
 		return false, nil
 	}
-	cached, found, _ := o.statefulSets.GetStore().GetByKey(key) // a store in memory has no errors
-	if !o.statefulSets.HasSynced() || found && ordinalsOf(cached.(*appsv1.StatefulSet)).has(ordinal) {
+	if exists, known := o.SeemsOrdinal(pod); exists || !known {
 		return true, nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
@@ -64,6 +60,22 @@ func (o *owners) OrdinalExists(ctx context.Context, pod string) (bool, error) {
 		return false, nil
 	}
 	return err != nil || ordinalsOf(s).has(ordinal), err
+}
+
+// SeemsOrdinal implements controller.Kubernetes.
+func (o *owners) SeemsOrdinal(pod string) (exists, known bool) {
+	known = o.statefulSets.HasSynced()
+	namespace, name, ordinal, ok := splitOrdinal(pod)
+	cached, found, _ := o.statefulSets.GetStore().GetByKey(namespace + "/" + name) // a store in memory has no errors
+	return ok && found && ordinalsOf(cached.(*appsv1.StatefulSet)).has(ordinal), known
+}
+
+// splitOrdinal returns the StatefulSet and the ordinal that a pod, namespace/name, would have by its name.
+func splitOrdinal(pod string) (namespace, name string, ordinal int, ok bool) {
+	dash := strings.LastIndexByte(pod, '-')
+	ordinal, err := strconv.Atoi(pod[dash+1:])
+	namespace, name, _ = strings.Cut(pod[:max(dash, 0)], "/")
+	return namespace, name, ordinal, err == nil && name != ""
 }
 
 // ordinals are those of a StatefulSet.

@@ -1233,7 +1233,7 @@ spec:
                 description: |-
                   Conditions has the type Ready, which is True if containers get addresses of the pool. RemovedAddressesInUse is there
                   while containers use addresses that the pool no longer has, and names them. QuotaExceeded is there while a quota is
-                  exceeded.
+                  exceeded, and NotReserved while owners run with addresses that they got before the pool was sticky.
                 items:
                   description: Condition contains details for one aspect of the current
                     state of this API Resource.
