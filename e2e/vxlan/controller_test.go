@@ -54,8 +54,16 @@ func TestBlocksByController(t *testing.T) {
 		h2.WaitRoutesTo("192.0.2.1", "2001:db8::1")
 		waitBlockWatches(t, api, watches) // agents that had no answer would have started theirs
 	}
+	connected := func(value string) {
+		t.Helper()
+		e2etest.Eventually(t, "the metric to be "+value, func() bool {
+			return strings.Contains(h2.Fetch("/metrics"), "\nunderlay_controller_connected "+value+"\n")
+		})
+	}
 	comesAndGoes("with", controller)
+	connected("1")
 	stop()
+	connected("0")
 	comesAndGoes("without", own+twoPools)
 	c.StartController()
 	comesAndGoes("again", controller)

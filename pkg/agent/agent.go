@@ -236,7 +236,7 @@ func (a *agent) addKubernetesTasks(policies *enforcer.Config) error {
 		conf.Namespace = k.Namespace
 	}
 	a.state.Add(conf, &node.Task{Client: cluster, Primary: a.PrimaryNetwork != ""}, &netstatus.Task{Client: cluster})
-	a.state.Add(&bgpconfig.Task{Config: a.Config, Kubernetes: cluster}, &controllers.Task{Client: a.controller})
+	a.state.Add(&bgpconfig.Task{Config: a.Config, Kubernetes: cluster}, controllers.New(a.controller, a.metrics))
 	a.plugins.Pods = &podnetworks.Resolver{Client: cluster, State: a.state, PrimaryNetwork: a.PrimaryNetwork}
 	a.plugins.Claimer = cluster.WithEvents(a.plugins.Claimer)
 	a.api.Translations = cluster.Translations

@@ -5,6 +5,8 @@ import (
 	"context"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
+
 	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/stream"
 )
@@ -14,9 +16,20 @@ const patience = 30 * time.Second
 
 // Task connects the client; see the package comment.
 type Task struct {
-	Client *stream.Client
+	client *stream.Client
+	since  time.Time // when the client was first seen without a controller; zero while it has one
+}
 
-	since time.Time // when the client was first seen without a controller; zero while it has one
+// New returns the task of a client, and registers its metric.
+func New(client *stream.Client, registry prometheus.Registerer) *Task {
+	opts := prometheus.GaugeOpts{Name: "underlay_controller_connected", Help: "1 if this node is connected to a controller that is up to date."}
+	registry.MustRegister(prometheus.NewGaugeFunc(opts, func() float64 {
+		if client.Err() != nil {
+			return 0
+		}
+		return 1
+	}))
+	return &Task{client: client}
 }
 
 // Schedule implements state.Task.
@@ -26,10 +39,10 @@ func (*Task) Schedule() state.Schedule {
 
 // Start implements state.Starter.
 func (t *Task) Start(ctx context.Context, wake func()) error {
-	go t.Client.Run(ctx)
+	go t.client.Run(ctx)
 	go func() {
 		for {
-			changed := t.Client.Changed()
+			changed := t.client.Changed()
 			wake()
 			select {
 			case <-ctx.Done():
@@ -43,11 +56,11 @@ func (t *Task) Start(ctx context.Context, wake func()) error {
 
 // Sync implements state.Task. Controllers refuse the agent until package nodestatus has published its key, so it waits for that.
 func (t *Task) Sync(_ context.Context, now *state.Snapshot) (out state.Status, _ error) {
-	published := len(now.Cluster.OwnState) > 0 && now.Cluster.OwnState[0].Status.PublicKey == t.Client.PublicKey()
+	published := len(now.Cluster.OwnState) > 0 && now.Cluster.OwnState[0].Status.PublicKey == t.client.PublicKey()
 	if published {
-		t.Client.SetControllers(now.Cluster.Controllers)
+		t.client.SetControllers(now.Cluster.Controllers)
 	}
-	err := t.Client.Err()
+	err := t.client.Err()
 	if err == nil || !published { // then the node is not connected to the datastore, which package blocks reports
 		t.since = time.Time{}
 		return out, nil
