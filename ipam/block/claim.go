@@ -232,7 +232,8 @@ type RemoteAddressError struct {
 }
 
 func (e *RemoteAddressError) Error() string {
-	return fmt.Sprintf("address %s of %s is still assigned to node %s", e.Addr, e.Owner, e.Node)
+	return fmt.Sprintf("address %s of %s is still assigned to node %s; stop its container there, or delete that node if it is switched off for good",
+		e.Addr, e.Owner, e.Node)
 }
 
 // ClusterExhaustedError is returned when the cluster has no address left in a range set.
@@ -280,6 +281,10 @@ func (e *ClusterExhaustedError) Error() string {
 	}
 	if e.OtherRanges {
 		s += "; its other ranges are for other nodes, unless you give them a nodeSelector that selects this one"
+	}
+	s += "; add a range to the pool"
+	if e.Quota > 0 {
+		s += ", or raise its quota if that is used up"
 	}
 	return s
 }

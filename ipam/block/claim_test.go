@@ -179,7 +179,7 @@ func TestClaimErrors(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	wantError(t, c.claim(2, "default/web"), ipam.CodeTryAgainLater, "of 5 usable, nodes hold 5, and 0 are reserved for their last owners; node node-2 holds the most, 3")
+	wantError(t, c.claim(2, "default/web"), ipam.CodeTryAgainLater, "of 5 usable, nodes hold 5, and 0 are reserved for their last owners; node node-2 holds the most, 3; add a range to the pool")
 	c.db.SetConnected(false)
 	c.nodes[0].ledger.release(1)
 	wantError(t, c.claim(2, "default/web"), ipam.CodeTryAgainLater, datastore.ErrUnavailable.Error())
@@ -207,7 +207,7 @@ func TestQuota(t *testing.T) {
 	if err := c.claim(1, "default/b"); err != nil {
 		t.Errorf("the older claim lost: %v", err)
 	}
-	wantError(t, second, ipam.CodeTryAgainLater, "the quota of the pool is 2")
+	wantError(t, second, ipam.CodeTryAgainLater, "the quota of the pool is 2; add a range to the pool, or raise its quota")
 	wantError(t, c.claim(2, "default/c", "10.5.0.9"), ipam.CodeTryAgainLater, "nodes hold 2, and 0 are reserved")
 	if n := len(c.records()); n != 2 {
 		t.Errorf("%d records are left", n)

@@ -122,7 +122,7 @@ func TestPowerCut(t *testing.T) {
 	first := c.mustAdd(0, 1, nil)
 	mac, _ := reserving(db, "eth0").MAC(first[0])
 	_, err := c.nodes[1].add(2, db)
-	wantError(t, err, ipam.CodeTryAgainLater, "still assigned to node node-1")
+	wantError(t, err, ipam.CodeTryAgainLater, "still assigned to node node-1; stop its container there")
 	if _, err := c.leader().RemoveNode(t.Context(), "node-1", true); err != nil {
 		t.Fatal(err)
 	}

@@ -107,14 +107,14 @@ func (c *Client) claimFailed(ctx context.Context, owner string, failure error) {
 	var node datastore.NodeID
 	switch {
 	case errors.As(failure, &full):
-		reason, node, advice = "PoolFull", full.LargestNode, "add a range to the pool, or raise its quota if that is used up"
+		reason, node = "PoolFull", full.LargestNode
 	case errors.As(failure, &remote):
 		reason, node = "AddressInUse", remote.Node
 	}
 	if node != "" && !c.responds(ctx, string(node)) {
-		advice = fmt.Sprintf("node %s is not ready; if it is switched off, run: kubectl taint node %[1]s %s=nodeshutdown:NoExecute", node, OutOfService)
+		advice = fmt.Sprintf("; node %s is not ready; if it is switched off, run: kubectl taint node %[1]s %s=nodeshutdown:NoExecute", node, OutOfService)
 	}
-	if advice == "" {
+	if advice == "" && full == nil {
 		return
 	}
 	namespace, name, isPod := strings.Cut(owner, "/")
@@ -122,7 +122,7 @@ func (c *Client) claimFailed(ctx context.Context, owner string, failure error) {
 		return
 	}
 	if pod, err := c.Pod(ctx, namespace, name, ""); err == nil {
-		c.Warn(ctx, Reference{APIVersion: PodResource.Version, Kind: "Pod", Namespace: namespace, Name: name, UID: pod.GetUID()}, reason, failure.Error()+"; "+advice)
+		c.Warn(ctx, Reference{APIVersion: PodResource.Version, Kind: "Pod", Namespace: namespace, Name: name, UID: pod.GetUID()}, reason, failure.Error()+advice)
 	}
 }
 
