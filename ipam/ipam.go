@@ -40,6 +40,8 @@ const (
 	// Quarantined: another machine on the network, or this host, uses the address. It is not allocated before
 	// AddressRecord.Until.
 	Quarantined State = "quarantined"
+	// Reserved is no state of a record, only one of AddressRecord.ShownState.
+	Reserved State = "reserved"
 )
 
 // AddressRecord is what the ledger keeps of an address that is not free.
@@ -83,6 +85,14 @@ func (r AddressRecord) Expired(now time.Time) bool {
 		return false
 	}
 	return !now.Before(r.Until) || r.Since.Sub(now) > r.Until.Sub(r.Since)
+}
+
+// ShownState returns the state for people and metrics. They tell a reservation from a cooldown, in which others may get the address.
+func (r AddressRecord) ShownState() State {
+	if r.State == Cooldown && !r.Reservation.IsZero() {
+		return Reserved
+	}
+	return r.State
 }
 
 // Description returns the state as text, such as "allocated to lan/3f1c/eth0".

@@ -59,4 +59,7 @@ func TestClusterKubernetes(t *testing.T) {
 	if list := h2.Ctl("node", "list"); strings.Count(list, "yes") != 3 {
 		t.Errorf("underlayctl node list:\n%s", list)
 	}
+	if out := e2etest.Exec(t, h2.Namespace, "sh", "-c", `"$0"/underlayctl --config "$1" node list 2>&1`, e2etest.Ours, h2.ConfFile); !strings.Contains(out, "four minutes") {
+		t.Errorf("underlayctl node list does not say how old its answer may be:\n%s", out)
+	}
 }

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"syscall"
 	"testing"
 
@@ -81,6 +82,12 @@ func TestClusterSticky(t *testing.T) {
 	gone := start("gone1", "gone")
 	h.StopAgent(syscall.SIGKILL)
 	gone.Del()
+	if list := h.Ctl("address", "list", "--state", "reserved"); strings.Count(list, " reserved ") != len(gone.Addrs) || !strings.Contains(list, "shop/gone") {
+		t.Errorf("want the addresses of shop/gone:\n%s", list)
+	}
+	if status, _ := h.TryCtl("status"); !strings.Contains(status, " 2 reserved, ") {
+		t.Errorf("want 2 reserved addresses:\n%s", status)
+	}
 	for _, a := range gone.Addrs {
 		h.Ctl("address", "release", a.String())
 	}

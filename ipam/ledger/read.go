@@ -183,7 +183,7 @@ func (l *Ledger) Info(ctx context.Context) (Info, error) {
 		info.Attachments = t.Bucket(bucketAttachment).Stats().KeyN
 		return scanRecords(t, bucketAddress, nil, nil, func(r ipam.AddressRecord) (bool, error) {
 			if !r.Expired(t.now) {
-				info.Addresses[string(r.State)]++
+				info.Addresses[string(r.ShownState())]++
 			}
 			return true, nil
 		})

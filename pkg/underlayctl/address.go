@@ -1,6 +1,7 @@
 package underlayctl
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -24,13 +25,14 @@ func (a *app) addressList() *cobra.Command {
 	c := &cobra.Command{
 		Use:     "list",
 		Short:   "List the addresses that are not free",
+		Long:    "List the addresses of this node that are not free. For the reservations of a cluster pool, see: underlayctl block list",
 		Example: "  underlayctl address list --pool lan --state allocated",
 		Args:    cobra.ExactArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			switch ipam.State(state) {
-			case "", ipam.Allocated, ipam.Cooldown, ipam.Quarantined:
+			case "", ipam.Allocated, ipam.Cooldown, ipam.Reserved, ipam.Quarantined:
 			default:
-				return usageErrorf("--state: %q is none of allocated, cooldown, quarantined", state)
+				return usageErrorf("--state: %q is none of allocated, cooldown, reserved, quarantined", state)
 			}
 			all, err := client.Host().Addresses(cmd.Context())
 			if err != nil {
@@ -38,7 +40,8 @@ func (a *app) addressList() *cobra.Command {
 			}
 			records, now := []ipam.AddressRecord{}, time.Now()
 			for _, r := range all {
-				if !r.Expired(now) && (pool == "" || r.Pool == pool) && (state == "" || string(r.State) == state) && (network == "" || r.Attachment.Network == network) {
+				if !r.Expired(now) && (pool == "" || r.Pool == pool) && (state == "" || string(r.ShownState()) == state) && (network == "" || r.Attachment.Network == network) {
+					r.State = r.ShownState()
 					records = append(records, r)
 				}
 			}
@@ -51,7 +54,7 @@ func (a *app) addressList() *cobra.Command {
 		},
 	}
 	c.Flags().StringVar(&pool, "pool", "", "only addresses of this `pool`")
-	c.Flags().StringVar(&state, "state", "", "only addresses in this `state`: allocated, cooldown or quarantined")
+	c.Flags().StringVar(&state, "state", "", "only addresses in this `state`: allocated, cooldown, reserved or quarantined")
 	c.Flags().StringVar(&network, "network", "", "only addresses of attachments to this `network`")
 	return c
 }
@@ -89,6 +92,7 @@ func (a *app) addressShow() *cobra.Command {
 			if !found {
 				return fmt.Errorf("address %s is free", addr)
 			}
+			v.State = v.ShownState()
 			return a.print(cmd, v, func(t *table) {
 				t.Field("Address", v.Address)
 				t.Field("Pool", v.Pool)
@@ -103,7 +107,9 @@ func (a *app) addressShow() *cobra.Command {
 				t.Field("Namespace", netnsText(v.Netns, v.NetnsGone))
 				t.Field("Runtime", v.Runtime)
 				t.Field("Owner", v.Owner)
-				t.Field("Reserved for", v.Reservation.Interface)
+				if !v.Reservation.IsZero() {
+					t.Field("Reserved for", v.Reservation.Interface+" of "+v.Owner)
+				}
 				t.Field("Since", v.Since)
 				t.Field("Until", v.Until)
 			})
@@ -199,8 +205,8 @@ func (a *app) findRemoteAddress(cmd *cobra.Command, pool string, addr netip.Addr
 				return severalPools(cmd, addr, v.Pool, p.Name)
 			}
 			found = true
-			v = addressView{Node: b.Node, AddressRecord: ipam.AddressRecord{Pool: p.Name, PoolUID: p.UID, Address: netip.PrefixFrom(addr, addr.BitLen()), MAC: b.MAC, Owner: b.Owner,
-				Reservation: b.Reservation}}
+			v = addressView{Node: b.Node, AddressRecord: ipam.AddressRecord{Pool: p.Name, PoolUID: p.UID, Address: netip.PrefixFrom(addr, addr.BitLen()), Owner: b.Owner,
+				MAC: cmp.Or(b.MAC, b.Reservation.MAC), Reservation: b.Reservation}}
 			if b.Node == "" {
 				v.State, v.Since = ipam.Cooldown, b.ReservedAt
 			}

@@ -97,7 +97,8 @@ func (v statusView) print(t *table) {
 		t.Field("Agent", v.Agent)
 	}
 	t.Field("Attachments", v.Attachments)
-	t.Field("Addresses", fmt.Sprintf("%d allocated, %d in cooldown, %d quarantined", v.Addresses["allocated"], v.Addresses["cooldown"], v.Addresses["quarantined"]))
+	t.Field("Addresses", fmt.Sprintf("%d allocated, %d in cooldown, %d reserved, %d quarantined",
+		v.Addresses["allocated"], v.Addresses["cooldown"], v.Addresses["reserved"], v.Addresses["quarantined"]))
 	if v.Status == nil {
 		return
 	}

@@ -30,7 +30,8 @@ func (a *app) blockList() *cobra.Command {
 		Short: "List the blocks of cluster pools",
 		Long: `List the blocks of cluster pools. A block without a node is reserved for its owner.
 If a block is one address, IN USE says whether a container uses it or it is quarantined.
-OWNER is the pod or container that uses the address or, if it is not in use, had it last.`,
+OWNER is the pod or container that uses the address or, if it is not in use, had it last.
+RESERVED is the interface of that owner for which a sticky pool keeps the address.`,
 		Example: "  underlayctl block list --pool pods --node n1",
 		Args:    cobra.ExactArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -66,9 +67,9 @@ OWNER is the pod or container that uses the address or, if it is not in use, had
 					return cmp.Or(cmp.Compare(a.PoolName, b.PoolName), a.CIDR.Compare(b.CIDR))
 				})
 				return a.print(cmd, views, func(t *table) {
-					t.Row("POOL", "BLOCK", "NODE", "IN USE", "OWNER", "MAC")
+					t.Row("POOL", "BLOCK", "NODE", "IN USE", "OWNER", "RESERVED", "MAC")
 					for _, b := range views {
-						t.Row(b.PoolName, b.CIDR, string(b.Node), yesNo(b.InUse), shortID(b.Owner), b.MAC)
+						t.Row(b.PoolName, b.CIDR, string(b.Node), yesNo(b.InUse), shortID(b.Owner), b.Reservation.Interface, cmp.Or(b.MAC, b.Reservation.MAC))
 					}
 				})
 			})

@@ -83,6 +83,10 @@ their addresses. One without a hostname was deleted, and still has blocks.`,
 				if err != nil {
 					return err
 				}
+				if a.conf.Datastore.Kubernetes != nil {
+					fmt.Fprintln(cmd.ErrOrStderr(), "# an agent that has died counts as connected for up to four minutes; "+
+						"see: kubectl get pods -A -l app.kubernetes.io/name=underlayd -o wide")
+				}
 				return a.print(cmd, views, func(t *table) {
 					t.Row("HOSTNAME", "NODE", "CONNECTED", "BLOCKS", "ADDRESSES")
 					for _, v := range views {

@@ -90,7 +90,7 @@ func (m *metrics) Collect(ch chan<- prometheus.Metric) {
 	now, byState, byNetwork := time.Now(), map[[2]string]int{}, map[string]int{}
 	for _, r := range addresses {
 		if !r.Expired(now) {
-			byState[[2]string{r.Pool, string(r.State)}]++
+			byState[[2]string{r.Pool, string(r.ShownState())}]++
 		}
 	}
 	for _, a := range read.Ledger.Attachments {
