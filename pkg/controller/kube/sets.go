@@ -11,6 +11,7 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 	corev1 "k8s.io/api/core/v1"
+	apierrors "k8s.io/apimachinery/pkg/api/errors"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/runtime"
 	"k8s.io/apimachinery/pkg/runtime/schema"
@@ -56,7 +57,8 @@ func (s *AddressSets) Err() error {
 	if slices.ContainsFunc(s.synced, func(synced cache.InformerSynced) bool { return !synced() }) {
 		return errors.New("the pods, Nodes, namespaces and network policies have not been read yet")
 	}
-	if err := s.pods.err.Load(); err != nil && *err != nil {
+	// An API server without the resource has no pods, as for follow.
+	if err := s.pods.err.Load(); err != nil && *err != nil && !apierrors.IsNotFound(*err) {
 		return fmt.Errorf("cannot watch the pods: %w", *err)
 	}
 	return nil
