@@ -39,7 +39,8 @@ type Policies struct {
 }
 
 // Watch watches the policies until ctx ends. It calls changed after each change; namespace is "" for a ClusterNetworkPolicy.
-func Watch(ctx context.Context, objects dynamic.Interface, meta metadata.Interface, changed func(namespace string)) *Policies {
+// pack is for a caller that needs few namespaces: a NetworkPolicy is then decoded only as long as the caller keeps it.
+func Watch(ctx context.Context, objects dynamic.Interface, meta metadata.Interface, pack bool, changed func(namespace string)) *Policies {
 	named := fields.OneTermEqualSelector("metadata.name", ClusterPolicyResource.String()).String()
 	p := &Policies{crd: informer.Metadata(meta, informer.CRDResource, named, nil)}
 	p.cluster = informer.NewOnDemand[Policy](ctx, func() { changed("") }, func() cache.SharedIndexInformer {
@@ -50,9 +51,9 @@ func Watch(ctx context.Context, objects dynamic.Interface, meta metadata.Interfa
 	informer.Follow(p.crd, func(_, _ *metav1.PartialObjectMetadata) { p.followCRD() })
 	go p.crd.RunWithContext(ctx)
 	for _, r := range []schema.GroupVersionResource{PolicyResource, MultiPolicyResource} {
-		i := informer.NewCustom(objects, r, Decode)
+		i := informer.NewCustom(objects, r, func(o any) (any, error) { return toStored(o, pack) })
 		_ = i.AddIndexers(cache.Indexers{cache.NamespaceIndex: cache.MetaNamespaceIndexFunc}) // it does not run yet
-		informer.Follow(i, func(old, updated *Policy) { changed(cmp.Or(updated, old).GetNamespace()) })
+		informer.Follow(i, func(old, updated *stored) { changed(cmp.Or(updated, old).namespace) })
 		go i.RunWithContext(ctx)
 		p.namespaced = append(p.namespaced, i)
 	}
@@ -74,20 +75,24 @@ func (p *Policies) In(namespace string) (out []*Policy) {
 	} else {
 		for _, i := range p.namespaced {
 			found, _ := i.GetIndexer().ByIndex(cache.NamespaceIndex, namespace) // the index exists
-			out = append(out, informer.Typed[Policy](found)...)
+			for _, o := range found {
+				out = append(out, o.(*stored).policy())
+			}
 		}
 	}
 	slices.SortStableFunc(out, func(a, b *Policy) int { return cmp.Compare(a.GetName(), b.GetName()) })
 	return out
 }
 
-// All returns all policies, in any order.
-func (p *Policies) All() []*Policy {
-	out := p.cluster.List()
-	for _, i := range p.namespaced {
-		out = append(out, informer.Typed[Policy](i.GetStore().List())...)
+// Secondary returns the policies of secondary networks, in any order, and whether there are others.
+func (p *Policies) Secondary() (secondary []*Policy, others bool) {
+	all := p.cluster.List()
+	for _, o := range p.namespaced[1].GetStore().List() {
+		all = append(all, o.(*stored).policy())
 	}
-	return out
+	count := len(all)
+	secondary = slices.DeleteFunc(all, func(n *Policy) bool { return !n.Secondary })
+	return secondary, len(secondary) < count || len(p.namespaced[0].GetStore().ListKeys()) > 0
 }
 
 // LacksVersion reports whether the CRD of ClusterNetworkPolicies has no version that Watch can read.

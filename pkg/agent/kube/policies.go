@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"net/netip"
+	"runtime"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -79,7 +80,7 @@ type summary struct {
 func (c *Client) WatchPolicies(ctx context.Context, changed func(), conf PoliciesConfig) *Policies {
 	p := &Policies{client: c, invalid: make(chan *policy.PolicyError, maxInvalid), unused: make(chan unusedPolicy, maxInvalid)}
 	outdated := func() { p.summarized.Store(false); changed() }
-	p.all = kubepolicy.Watch(ctx, c.Dynamic, c.Metadata, func(string) { outdated() })
+	p.all = kubepolicy.Watch(ctx, c.Dynamic, c.Metadata, true, func(string) { outdated() })
 	p.sets = addressset.NewSubscription(ctx, addressset.Config{Controller: conf.Controller, File: conf.SetsFile, Changed: changed, Log: c.Log})
 	informer.Follow(c.Definitions, func(_, _ *kubepolicy.Definition) { outdated() })
 	informer.Follow(c.Namespaces, func(_, _ *metav1.PartialObjectMetadata) { changed() })
@@ -124,11 +125,11 @@ func (p *Policies) Pods(_ context.Context, attachments []ipam.AttachmentRecord) 
 func (p *Policies) summarize() {
 	s := summary{networks: make(map[string]bool), definitions: make(map[string]bool), defined: make(map[string]bool)}
 	named := func(definition string) []string { s.definitions[definition] = true; return p.currentName(definition) }
-	for _, n := range p.all.All() {
-		if s.primary = s.primary || !n.Secondary; n.Secondary {
-			for _, name := range n.Networks(named) {
-				s.networks[name] = true
-			}
+	secondary, others := p.all.Secondary()
+	s.primary = others
+	for _, n := range secondary {
+		for _, name := range n.Networks(named) {
+			s.networks[name] = true
 		}
 	}
 	for _, d := range informer.Typed[kubepolicy.Definition](p.client.Definitions.GetStore().List()) {
@@ -144,6 +145,7 @@ func (p *Policies) readLocal(attachments []ipam.AttachmentRecord) {
 	slices.SortFunc(pods, func(a, b *localPod) int {
 		return cmp.Or(strings.Compare(a.Namespace, b.Namespace), strings.Compare(a.Name, b.Name))
 	})
+	defer runtime.KeepAlive(p.policies) // so that In returns the same ones
 	p.policies = p.all.In("")
 	for _, pod := range pods {
 		if pod.policy.Ended {

@@ -35,7 +35,7 @@ type AddressSets struct {
 func WatchAddressSets(ctx context.Context, client *Client, nodes *Nodes) *AddressSets {
 	var policies *kubepolicy.Policies
 	s := &AddressSets{Index: addressset.NewIndex(func(namespace string) []*kubepolicy.Policy { return policies.In(namespace) })}
-	policies = kubepolicy.Watch(ctx, client.dynamic, client.metadata, s.PoliciesChanged)
+	policies = kubepolicy.Watch(ctx, client.dynamic, client.metadata, false, s.PoliciesChanged)
 	s.pods = &podPages{resource: client.pods, slimmer: new(slimmer)}
 	pods := informer.Of(client.pods, s.pods, &corev1.Pod{}, "", s.pods.transform)
 	namespaces := informer.Of(client.namespaces, client.namespaces, &corev1.Namespace{}, "", trimNamespace)
