@@ -16,6 +16,8 @@ const (
 	// maxWrites is how often a pass writes an object that the kernel accepts and does
 	// not keep.
 	maxWrites = 2
+	// manyChanges cause so many notifications that some may be lost, and maxSettles limits the wait for their end.
+	manyChanges, maxSettles = 1000, 20
 )
 
 var errNotKept = errors.New("the kernel has accepted it, but does not have it")
@@ -28,7 +30,8 @@ func (r *Reconciler[K, T]) syncLocked(ctx context.Context, all bool) {
 	if !r.given {
 		return
 	}
-	r.err = r.passLocked(ctx, all, time.Now())
+	var skipped Event
+	r.err = r.passLocked(ctx, all, time.Now(), &skipped)
 	r.end = time.Now()
 	r.counts.Passes++
 	r.failing = make(map[*entry[T]]bool)
@@ -37,10 +40,28 @@ func (r *Reconciler[K, T]) syncLocked(ctx context.Context, all bool) {
 			r.failing[e] = true
 		}
 	}
+	if skipped != 0 && (r.err != nil || len(r.failing)+len(r.stuck) > 0) { // it may be a reason to try again
+		r.notify(skipped)
+	}
 }
 
-func (r *Reconciler[K, T]) passLocked(ctx context.Context, all bool, now time.Time) (unknown error) {
-	writes := make(map[K]int)
+// skipEvents waits until the events that many changes cause have ended, and returns the most important one. The next round reads
+// what they say, so they need no pass of their own, which takes seconds with 150,000 objects.
+func (r *Reconciler[K, T]) skipEvents() (skipped Event) {
+	for range maxSettles {
+		time.Sleep(settle)
+		r.forgetObserved()
+		e := Event(r.event.Swap(0))
+		if skipped = max(skipped, e); e == 0 {
+			break
+		}
+	}
+	return skipped
+}
+
+// passLocked raises skipped to the events for which it has read the kernel.
+func (r *Reconciler[K, T]) passLocked(ctx context.Context, all bool, now time.Time, skipped *Event) (unknown error) {
+	writes := make(map[*entry[T]]uint8)
 	for round := 1; ; round++ {
 		have, err := r.kernel.List(ctx)
 		if err != nil {
@@ -48,7 +69,7 @@ func (r *Reconciler[K, T]) passLocked(ctx context.Context, all bool, now time.Ti
 		}
 		changes := r.diffLocked(have, func(e *entry[T]) bool { return now.Before(e.Next) && (!all || round > 1) })
 		changes = slices.DeleteFunc(changes, func(c Change[T]) bool {
-			inVain := c.Op != Delete && writes[c.New.Key()] == maxWrites
+			inVain := c.Op != Delete && writes[r.byKey[c.New.Key()]] == maxWrites
 			if inVain {
 				r.failLocked(r.byKey[c.New.Key()], fmt.Errorf("%s: %w", c.New, errNotKept), now)
 			}
@@ -67,7 +88,7 @@ func (r *Reconciler[K, T]) passLocked(ctx context.Context, all bool, now time.Ti
 			case err != nil:
 				r.refusedLocked(c, err, now)
 			case c.Op != Delete:
-				writes[c.New.Key()]++
+				writes[r.byKey[c.New.Key()]]++
 				fallthrough
 			default: // whether it is there is read in the next round
 				r.counts.Written++
@@ -75,6 +96,9 @@ func (r *Reconciler[K, T]) passLocked(ctx context.Context, all bool, now time.Ti
 		}
 		if unknown != nil && ctx.Err() != nil {
 			return unknown
+		}
+		if len(changes) >= manyChanges {
+			*skipped = max(*skipped, r.skipEvents())
 		}
 	}
 }
@@ -104,7 +128,7 @@ func (r *Reconciler[K, T]) diffLocked(have []T, waits func(*entry[T]) bool) (cha
 			replaceable[key] = o
 		}
 	}
-	r.stuck = stuck
+	r.stuck, changes = stuck, make([]Change[T], 0, max(0, len(r.desired)-len(have)))
 	for _, e := range r.desired {
 		if e.invalid {
 			continue

@@ -1,8 +1,10 @@
 package reconciler
 
 import (
+	"context"
 	"maps"
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -75,6 +77,40 @@ func TestObserve(t *testing.T) {
 			time.Sleep(time.Second)
 			if got := r.Counts().Passes - before; got != tt.passes {
 				t.Errorf("%+v: %d passes", tt, got)
+			}
+		})
+	}
+}
+
+// noisyKernel loses notifications during each Change.
+type noisyKernel struct {
+	*kernel
+	notify func(Event)
+}
+
+func (k noisyKernel) Change(ctx context.Context, changes []Change[thing]) ([]error, error) {
+	defer k.notify(Environment)
+	return k.kernel.Change(ctx, changes)
+}
+
+// TestManyChanges: the events during a large Apply cause another pass only if an object is missing.
+func TestManyChanges(t *testing.T) {
+	t.Parallel()
+	for refused, want := range map[thing]uint64{{}: 1, {"0", ""}: 2} {
+		synctest.Test(t, func(t *testing.T) {
+			k := &noisyKernel{kernel: newKernel()}
+			k.refuse[refused] = errThing
+			r := New[string](k, Options{})
+			k.notify = r.notify
+			var desired []Desired[thing]
+			for i := range manyChanges {
+				desired = append(desired, Desired[thing]{Object: thing{key: strconv.Itoa(i)}})
+			}
+			_ = r.Apply(t.Context(), desired)
+			clear(k.refuse)
+			r.syncDue(t.Context()) // before the next attempt is due
+			if got := r.Counts(); got.Written != manyChanges || got.Passes != want {
+				t.Errorf("with %v refused: %+v, want %d passes", refused, got, want)
 			}
 		})
 	}

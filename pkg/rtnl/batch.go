@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync/atomic"
 	"syscall"
 
@@ -137,8 +138,19 @@ func align(n int) int { return (n + unix.NLMSG_ALIGNTO - 1) &^ (unix.NLMSG_ALIGN
 
 // BatchEach sends the requests that each item takes, and returns the error of each
 // item. As with Batch, the result is shorter after an error that is not about one
-// of them.
+// of them. It builds few requests at a time: each takes ten times the memory of its item.
 func BatchEach[T any](ctx context.Context, h *Handle, items []T, requests func(T) ([]*nl.NetlinkRequest, error)) ([]error, error) {
+	all := make([]error, 0, len(items))
+	for some := range slices.Chunk(items, batchSize) {
+		errs, err := batchSome(ctx, h, some, requests)
+		if all = append(all, errs...); err != nil {
+			return all, err
+		}
+	}
+	return all, nil
+}
+
+func batchSome[T any](ctx context.Context, h *Handle, items []T, requests func(T) ([]*nl.NetlinkRequest, error)) ([]error, error) {
 	errs := make([]error, len(items))
 	var reqs []*nl.NetlinkRequest
 	var item []int // that a request belongs to

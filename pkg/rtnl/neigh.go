@@ -1,6 +1,7 @@
 package rtnl
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -33,35 +34,50 @@ type Neigh struct {
 
 // Neighs lists the neighbours of a link.
 func (h *Handle) Neighs(index int) ([]Neigh, error) {
+	return appendNeighs(h, nil, neighsRequest(index), index, func(n Neigh) (Neigh, bool) { return n, true })
+}
+
+func neighsRequest(index int) *nl.NetlinkRequest {
 	req := nl.NewNetlinkRequest(unix.RTM_GETNEIGH, unix.NLM_F_DUMP)
 	req.AddData(&netlink.Ndmsg{})
 	req.AddData(u32(unix.NDA_IFINDEX, index))
-	return h.neighs(req, index)
+	return req
 }
 
-// FDB lists the FDB entries of a link.
-func (h *Handle) FDB(index int) ([]Neigh, error) {
-	req := nl.NewNetlinkRequest(unix.RTM_GETNEIGH, unix.NLM_F_DUMP)
-	req.AddData(&netlink.Ndmsg{Family: unix.AF_BRIDGE, Index: uint32(index)})
-	return h.neighs(req, index)
-}
-
-// neighs has the kernel select the entries of a link. The library's NeighList reads those of all links, so the time of
-// a sync would grow with the square of the number of segments.
-func (h *Handle) neighs(req *nl.NetlinkRequest, index int) ([]Neigh, error) {
-	payloads, err := h.query(req)
-	out := make([]Neigh, 0, len(payloads))
-	for i := 0; i < len(payloads) && err == nil; i++ {
-		var n Neigh
-		n, err = parseNeigh(payloads[i])
-		if n.Index == index { // older kernels do not filter
-			out = append(out, n)
-		}
+// SelectNeighs appends what convert returns for the neighbours of a link, and then for its FDB entries, unless ok is false. It keeps
+// nothing else of them: a link may have 100,000.
+func SelectNeighs[T any](h *Handle, to []T, index int, convert func(Neigh) (_ T, ok bool)) ([]T, error) {
+	to, err := appendNeighs(h, to, neighsRequest(index), index, convert)
+	if err != nil {
+		return nil, err
 	}
+	fdb := nl.NewNetlinkRequest(unix.RTM_GETNEIGH, unix.NLM_F_DUMP)
+	fdb.AddData(&netlink.Ndmsg{Family: unix.AF_BRIDGE, Index: uint32(index)})
+	return appendNeighs(h, to, fdb, index, convert)
+}
+
+// appendNeighs has the kernel select the entries of a link. The library's NeighList reads those of all links, so the time of
+// a sync would grow with the square of the number of segments.
+func appendNeighs[T any](h *Handle, to []T, req *nl.NetlinkRequest, index int, convert func(Neigh) (T, bool)) ([]T, error) {
+	req.Sockets = map[int]*nl.SocketHandle{unix.NETLINK_ROUTE: h.raw}
+	to, err := read(h, func(*netlink.Handle) ([]T, error) {
+		out := to
+		var parseErr error
+		err := req.ExecuteIter(unix.NETLINK_ROUTE, 0, func(payload []byte) bool {
+			var n Neigh
+			if n, parseErr = parseNeigh(payload); n.Index == index { // older kernels do not filter
+				if converted, ok := convert(n); ok {
+					out = append(out, converted)
+				}
+			}
+			return parseErr == nil
+		})
+		return out, cmp.Or(err, parseErr)
+	})
 	if err != nil {
 		return nil, fmt.Errorf("list neighbours of link %d: %w", index, err)
 	}
-	return out, nil
+	return to, nil
 }
 
 // Neigh reads an RTM_NEWNEIGH or RTM_DELNEIGH.

@@ -2,6 +2,7 @@ package vxlan
 
 import (
 	"net/netip"
+	"slices"
 
 	"github.com/underlay-cni/underlay/pkg/routetable"
 	"github.com/underlay-cni/underlay/pkg/rtnl"
@@ -63,6 +64,7 @@ type Endpoint struct {
 // devices that Devices returns. Broadcasts and frames to unknown MACs are sent to each of the VTEPs.
 func EndpointEntries(vni int, vteps []Peer, endpoints []Endpoint) (entries []DesiredEntry) {
 	bridge, device, local := BridgeName(vni), Name(vni), portName(vni)
+	entries = slices.Grow(entries, len(vteps)+3*len(endpoints))
 	add := func(peer string, e Entry) { entries = append(entries, DesiredEntry{Peer: peer, Object: e}) }
 	for _, p := range vteps {
 		add(p.Name, Entry{Kind: FDBSelf, Dev: device, Addr: p.VTEP})
@@ -84,6 +86,7 @@ func EndpointEntries(vni int, vteps []Peer, endpoints []Endpoint) (entries []Des
 // EndpointKeys returns the keys of all entries that EndpointEntries may return for these VTEPs, MACs and addresses.
 func EndpointKeys(vni int, vteps []netip.Addr, macs []MAC, addrs []netip.Addr) (keys []EntryKey) {
 	bridge, device, port := BridgeName(vni), Name(vni), portName(vni)
+	keys = slices.Grow(keys, len(vteps)+3*len(macs)+len(addrs))
 	for _, a := range vteps {
 		keys = append(keys, Entry{Kind: FDBSelf, Dev: device, Addr: a}.Key())
 	}

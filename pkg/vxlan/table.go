@@ -42,12 +42,13 @@ func (t *table) List(ctx context.Context) (out []Entry, err error) {
 			return nil, err
 		}
 		index, err := t.links.Index(dev)
-		var neighbours, fdb []rtnl.Neigh
+		var more []Entry
 		if err == nil {
-			neighbours, err = t.h.Neighs(index)
-		}
-		if err == nil {
-			fdb, err = t.h.FDB(index)
+			more, err = rtnl.SelectNeighs(t.h, out, index, func(n rtnl.Neigh) (Entry, bool) {
+				e := readEntry(n)
+				e.Dev = dev
+				return e, e.Kind != 0
+			})
 		}
 		if errors.Is(err, rtnl.ErrNotFound) || errors.Is(err, unix.ENODEV) {
 			continue
@@ -55,15 +56,7 @@ func (t *table) List(ctx context.Context) (out []Entry, err error) {
 		if err != nil {
 			return nil, fmt.Errorf("list neighbours and FDB of %q: %w", dev, err)
 		}
-		out = slices.Grow(out, len(neighbours)+len(fdb))
-		for _, some := range [][]rtnl.Neigh{neighbours, fdb} {
-			for _, n := range some {
-				if e := readEntry(n); e.Kind != 0 {
-					e.Dev = dev
-					out = append(out, e)
-				}
-			}
-		}
+		out = more
 	}
 	return out, nil
 }
@@ -155,6 +148,10 @@ func (t *table) event(m rtnl.Message) reconciler.Event {
 	case unix.RTM_NEWLINK, unix.RTM_DELLINK:
 		if !t.links.HasLink(m) {
 			return 0
+		}
+		// The state of a port deletes no entry. A bridge reports it once more after its forward delay of 15 s, also without STP.
+		if m.Type == unix.RTM_NEWLINK && len(m.Body) > 0 && m.Body[0] == unix.AF_BRIDGE {
+			return reconciler.Foreign
 		}
 	}
 	return reconciler.Environment
