@@ -63,8 +63,8 @@ func lookup[V, K any](m *ebpf.Map, key K) (value V, ok bool, err error) {
 // scan calls f for batches of entries, with their keys and their values one after the other. Unlike an iterator, it does not begin
 // again if an entry is deleted meanwhile, and it takes a tenth of the time.
 func scan(m *ebpf.Map, f func(keys, values []byte) error) error {
-	const batchBytes = 1 << 16
-	n := max(16, batchBytes/int(m.KeySize()+m.ValueSize()))
+	const batchBytes = 1 << 13
+	n := max(32, batchBytes/int(m.KeySize()+m.ValueSize()))
 	batch := func(size uint32) (slice any, bytes []byte) {
 		v := reflect.MakeSlice(reflect.SliceOf(reflect.ArrayOf(int(size), reflect.TypeFor[byte]())), n, n)
 		return v.Interface(), unsafe.Slice((*byte)(v.UnsafePointer()), n*int(size))

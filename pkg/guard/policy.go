@@ -37,6 +37,15 @@ type Policies struct {
 	Seed bool
 }
 
+// Size returns the number of identities.
+func (p Policies) Size() int {
+	size := len(p.Identities)
+	for _, hosts := range p.Hosts {
+		size += hosts.Len()
+	}
+	return size
+}
+
 // Owner is a container of this host. Its address has the identity Unselected as soon as the container is gone, also without an agent.
 type Owner struct {
 	// Index is that of the host end.
@@ -142,11 +151,7 @@ func (g *Guard) SetPolicies(p Policies, last *Policies) error {
 	if written, _, _ := lookup[uint32](g.maps.Counters, bpfCounterHAS_RULES); written == 0 {
 		last = nil // these are other maps
 	}
-	size := len(p.Identities)
-	for _, hosts := range p.Hosts {
-		size += hosts.Len()
-	}
-	if err := errors.Join(checkSize("rules", len(p.Rules), MaxRules), checkSize("identities", size, MaxIdentities)); err != nil {
+	if err := errors.Join(checkSize("rules", len(p.Rules), MaxRules), checkSize("identities", p.Size(), MaxIdentities)); err != nil {
 		return fmt.Errorf("network policies: %w", err)
 	}
 	var from tables

@@ -43,6 +43,10 @@ const minInterval = 50 * time.Millisecond
 // maxSeedTime limits the time that a sync reads sockets: an ADD waits 5 seconds for its policies.
 const maxSeedTime = time.Second
 
+// resyncIdentities is the number of identities for each resync between two that read the maps. ADDs and changes of policies wait
+// meanwhile, for a second with 300,000.
+const resyncIdentities = 10_000
+
 // stopTimeout is how long an agent that ends waits for the lock of the eBPF maps.
 const stopTimeout = 2 * time.Second
 
@@ -106,6 +110,8 @@ type Task struct {
 	open     []string        // networks without policies, as plugins know them
 	// written are the policies in the eBPF maps; nil if that is not known.
 	written *guard.Policies
+	// resyncs counts those since the last one that has read the maps.
+	resyncs int
 	// ofPolicies are the problems of the policies that were compiled last. seen has when each problem last existed.
 	ofPolicies []api.Problem
 	seen       map[api.Problem]time.Time
@@ -197,7 +203,9 @@ func (t *Task) watch(ctx context.Context) {
 // Sync implements state.Task.
 func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status, err error) {
 	if now.Changed.Has(state.Resync) { // compare with the kernel again
-		t.written = nil
+		if t.resyncs++; t.written == nil || t.resyncs > t.written.Size()/resyncIdentities {
+			t.written, t.resyncs = nil, 0
+		}
 		clear(t.guarded)
 	}
 	if now.Changed.Has(state.ServiceParts) {

@@ -84,6 +84,14 @@ func TestAllPods(t *testing.T) { // not parallel, since it counts allocations
 	if allocated[150_000] > 2*allocated[3000] {
 		t.Errorf("bytes that a sync for one pod allocates, by the number of pods: %v", allocated)
 	}
-	sync("resync", func(now *state.Snapshot) { now.Changed |= state.Resync })
+	reads := 0
+	for range 1 + 300_000/resyncIdentities {
+		if sync("resync", func(now *state.Snapshot) { now.Changed |= state.Resync }) > 4<<20 { // the keys take 7 MB
+			reads++
+		}
+	}
+	if reads != 1 {
+		t.Errorf("%d resyncs have read the identities, want 1", reads)
+	}
 	wantAdmitted(150_000, true)
 }

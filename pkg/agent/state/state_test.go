@@ -209,9 +209,11 @@ func TestPause(t *testing.T) {
 	for _, tt := range []struct {
 		awaited    state.Part
 		took, want time.Duration
+		resync     bool
 	}{
-		{state.PluginStep, time.Millisecond, 2 * time.Millisecond}, {0, time.Millisecond, 50 * time.Millisecond},
-		{state.PluginStep, time.Second, 300 * time.Millisecond}, {0, time.Second, 2 * time.Second},
+		{state.PluginStep, time.Millisecond, 2 * time.Millisecond, false}, {0, time.Millisecond, 50 * time.Millisecond, false},
+		{state.PluginStep, time.Second, 300 * time.Millisecond, false}, {0, time.Second, 2 * time.Second, false},
+		{0, time.Second, 50 * time.Millisecond, true},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			began := make(chan time.Time, 10)
@@ -223,6 +225,10 @@ func TestPause(t *testing.T) {
 					return state.Status{}, nil
 				}})
 			defer stop()
+			<-began
+			if time.Sleep(5 * time.Second); !tt.resync {
+				store.Notify()
+			}
 			first := <-began
 			for range 3 {
 				store.Notify()

@@ -57,7 +57,8 @@ type Schedule struct {
 	On Part
 	// Awaited has the parts of On after whose change an ADD may wait for this task. MinInterval does not apply to them.
 	Awaited Part
-	// MinInterval is the shortest pause between two syncs. The pause is also at least twice the time of the last one.
+	// MinInterval is the shortest pause between two syncs. The pause is also at least twice the time of the last one,
+	// unless that was the first one or a resync.
 	MinInterval time.Duration
 	// Resync is the longest time between two syncs with all parts set; default ResyncInterval.
 	Resync time.Duration
@@ -150,7 +151,8 @@ func (r *runner) loop(ctx context.Context) {
 	var resync time.Time
 	for retry := firstRetry; ctx.Err() == nil; {
 		began := time.Now()
-		if !began.Before(resync) {
+		periodic := !began.Before(resync)
+		if periodic {
 			resync = began.Add(r.Resync)
 			r.mark(All)
 		}
@@ -167,7 +169,11 @@ func (r *runner) loop(ctx context.Context) {
 			r.mark(now.Changed)
 			next, retry = min(next, retry), min(2*retry, maxRetry)
 		}
-		r.wait(ctx, time.Since(began), next)
+		took := time.Since(began)
+		if periodic && err == nil { // it says nothing about the time that a change takes
+			took = 0
+		}
+		r.wait(ctx, took, next)
 	}
 }
 
