@@ -136,6 +136,7 @@ func (c *cluster) admission(t *testing.T) {
 	report(t, fmt.Sprintf("%d pods: start of a pod until another node admits it, median, ms", c.pods), median(totals)*1000)
 	report(t, "the same, longest, ms", slices.Max(totals)*1000)
 	report(t, "its ADD alone, median, ms", median(adds)*1000)
+	report(t, "the ADD of the longest, ms", adds[slices.Index(totals, slices.Max(totals))]*1000)
 	if refused.sandbox.Do(func() error { return connect(netip.Addr{}, server, 500*time.Millisecond) }) == nil {
 		t.Error("a pod that no policy names is admitted")
 	}

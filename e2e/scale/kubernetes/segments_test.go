@@ -31,7 +31,23 @@ func (c *cluster) startMember(t *testing.T, p *pool) *node {
 	})
 	n.waitReady(t)
 	c.waitQuiet(t, n.Name, 500*time.Millisecond)
+	c.waitIdle(t, n)
 	return n
+}
+
+// waitIdle waits until an agent takes almost no CPU time. When the kernel has all entries, the agent still reads them back, and may
+// still read the policies of the cluster.
+func (c *cluster) waitIdle(t *testing.T, n *node) {
+	t.Helper()
+	c.wait(t, func() error {
+		const window = time.Second
+		before := cpu(t, n.process())
+		time.Sleep(window)
+		if used := cpu(t, n.process()) - before; used > window/50 {
+			return fmt.Errorf("%s has used %v of CPU time in %v", n.Name, used, window)
+		}
+		return nil
+	})
 }
 
 // segments: a changed endpoint costs a member the same in a large segment as in a small one.
