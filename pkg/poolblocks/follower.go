@@ -20,6 +20,7 @@ import (
 const (
 	// An agent waits for a controller for minPatience, and for a random time between one and six times patiencePerNode for
 	// each node. With 5,000 nodes that is 12 to 62 s: controllers can restart, and else 100 agents a second list the blocks.
+	// For a pool that it has never read, it waits only for minPatience: ADDs and the nftables table wait for that one.
 	minPatience, patiencePerNode = 2 * time.Second, 2 * time.Millisecond
 	// firstDelay and maxDelay limit the exponential backoff of calls.
 	firstDelay, maxDelay = 100 * time.Millisecond, 10 * time.Second
@@ -152,7 +153,7 @@ func (f *Follower) startWatches(ctx context.Context, running *sync.WaitGroup) (n
 	case f.waiting.IsZero():
 		f.waiting = time.Now()
 		fallthrough
-	case time.Since(f.waiting) < minPatience+time.Duration(len(f.cache.Nodes()))*f.patience:
+	case time.Since(f.waiting) < f.patienceLocked():
 		return minPatience / 4
 	default:
 		f.log.Warn("no controller sends the blocks of other nodes; watching them in the datastore", "err", cmp.Or(f.controller.Err(), f.err))
@@ -166,6 +167,16 @@ func (f *Follower) startWatches(ctx context.Context, running *sync.WaitGroup) (n
 		}
 	}
 	return time.Hour
+}
+
+// patienceLocked returns how long the agent waits for a controller.
+func (f *Follower) patienceLocked() time.Duration {
+	for _, p := range f.pools {
+		if !p.complete && f.controller.Err() != nil {
+			return minPatience
+		}
+	}
+	return minPatience + time.Duration(len(f.cache.Nodes()))*f.patience
 }
 
 // watch keeps a pool as the datastore has it. A list of the datastore is never older than what a controller has sent.

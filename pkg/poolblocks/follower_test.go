@@ -95,17 +95,36 @@ func TestSources(t *testing.T) {
 	want("when it is back", 0, 0)
 }
 
-// TestPatience: without a controller, the agents of 5,000 nodes list the blocks neither at once nor together, and not while the
+// largeCluster returns a datastore with 5,000 nodes.
+func largeCluster(t *testing.T) *datastoretest.Fake {
+	b := datastoretest.NewFake()
+	for i := range 5000 {
+		if err := (datastore.Client{Backend: b}).SetNode(t.Context(), datastore.NodeID(cidr(i).Addr().String()), datastore.NodeSpec{}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	return b
+}
+
+// TestFirstRead: without a controller, an agent has the blocks of a new pool before an ADD stops waiting for its network.
+func TestFirstRead(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := runFollower(t, largeCluster(t), stream.NewClient("n1"))
+		f.Follow([]string{"pool"})
+		time.Sleep(4 * time.Second)
+		if len(f.Follow([]string{"pool"}).Pools) != 1 {
+			t.Error("after 4 s the blocks are not known")
+		}
+	})
+}
+
+// TestPatience: when their controllers end, the agents of 5,000 nodes list the blocks neither at once nor together, and not while the
 // datastore is away.
 func TestPatience(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		b := datastoretest.NewFake()
-		for i := range 5000 {
-			if err := (datastore.Client{Backend: b}).SetNode(t.Context(), datastore.NodeID(cidr(i).Addr().String()), datastore.NodeSpec{}); err != nil {
-				t.Fatal(err)
-			}
-		}
+		b := largeCluster(t)
 		b.SetConnected(false)
 		const agents = 100
 		counted := &counter{Backend: b}
@@ -114,6 +133,7 @@ func TestPatience(t *testing.T) {
 		for range agents {
 			f := NewFollower(cache, stream.NewClient("n1"), slog.New(slog.DiscardHandler))
 			f.Follow([]string{"pool"})
+			f.pools["pool"].complete = true
 			go f.Run(t.Context())
 		}
 		time.Sleep(2 * time.Minute)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math/big"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -138,10 +139,10 @@ type subscription struct {
 	uid  string
 	pool *servedPool
 	// known is from the request. When the checksums have been compared, sent says how far the agent has the changes, and
-	// differing has the buckets that it has yet to get.
+	// differing has a bit for each bucket that it has yet to get.
 	known
 	sent      View
-	differing []int
+	differing big.Int
 	// complete and invalid are those of the last message.
 	complete bool
 	invalid  []invalidBlock
@@ -228,7 +229,7 @@ func (s *server) compare(sub *subscription) error {
 	}
 	for i := range buckets {
 		if sums[i%n] != sub.Checksums[i%n] {
-			sub.differing = append(sub.differing, i)
+			sub.differing.SetBit(&sub.differing, i, 1)
 		}
 	}
 	sub.sent, sub.Checksums = sub.pool.view(), nil
@@ -255,9 +256,11 @@ func (s *server) next(sub *subscription) (*message, error) {
 	switch {
 	case sub.Checksums != nil:
 		m.Revision = sub.Revision
-	case len(sub.differing) > 0:
-		for ; len(sub.differing) > 0 && len(m.Blocks) < chunkSize; sub.differing = sub.differing[1:] {
-			m.Buckets, m.Blocks = append(m.Buckets, sub.differing[0]), sub.pool.appendBucket(m.Blocks, sub.differing[0])
+	case sub.differing.Sign() > 0:
+		for sub.differing.Sign() > 0 && len(m.Blocks) < chunkSize {
+			i := int(sub.differing.TrailingZeroBits())
+			sub.differing.SetBit(&sub.differing, i, 0)
+			m.Buckets, m.Blocks = append(m.Buckets, i), sub.pool.appendBucket(m.Blocks, i)
 		}
 	default:
 		until := sub.pool.view()
@@ -266,9 +269,9 @@ func (s *server) next(sub *subscription) (*message, error) {
 		if m.Blocks, ok = until.Since(sub.sent); !ok {
 			return nil, errSlow
 		}
-		sub.sent, sub.differing = until, nil
+		sub.sent = until
 	}
-	m.Complete = len(sub.differing) == 0
+	m.Complete = sub.differing.Sign() == 0
 	if len(m.Buckets)+len(m.Blocks) == 0 && sub.complete && slices.Equal(sub.invalid, m.Invalid) {
 		return nil, nil
 	}

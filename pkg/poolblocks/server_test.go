@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"net/netip"
+	"runtime"
 	"slices"
 	"testing"
 
@@ -244,5 +245,23 @@ func TestRequests(t *testing.T) {
 	all, err := s.subscribe(request, nil)
 	if s.unsubscribe(all, nil); err != nil || len(text) > 64<<10 || len(s.pools) > 0 {
 		t.Errorf("a request of %d bytes leaves %d pools: %v", len(text), len(s.pools), err)
+	}
+}
+
+// TestHostileChecksums: a small request in which all buckets of all pools differ takes little memory. A node may have 32 such calls.
+func TestHostileChecksums(t *testing.T) { // not parallel: it counts what the process allocates
+	s, request := new(history).advance(nil, 0), make(map[string]known)
+	for i := range maxPools {
+		request[fmt.Sprint(i)] = known{Checksums: []uint64{1}}
+	}
+	var before, after runtime.MemStats
+	runtime.ReadMemStats(&before)
+	all, err := s.subscribe(request, nil)
+	for _, sub := range all {
+		err = errors.Join(err, s.compare(sub))
+	}
+	runtime.ReadMemStats(&after)
+	if n := after.TotalAlloc - before.TotalAlloc; err != nil || n > 1<<20 {
+		t.Errorf("the call takes %d bytes: %v", n, err)
 	}
 }

@@ -136,7 +136,7 @@ func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status,
 	return out, err
 }
 
-// filtersEarly reports whether the rules are written before the routes. Without a controller those may take a minute, and a
+// filtersEarly reports whether the rules are written before the routes. With a busy controller those may take a minute, and a
 // segment must not accept the packets of any host for that long. Only masquerading depends on them.
 func filtersEarly(now *state.Snapshot) bool {
 	inSegment := slices.ContainsFunc(now.Ledger.Attachments, func(a ipam.AttachmentRecord) bool { return a.Shared.KeepsSegment })
