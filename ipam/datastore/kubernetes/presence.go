@@ -21,6 +21,7 @@ package kubernetes
 //     connection that works. Hence the end of a session alone frees no block. The controller also needs the taint of an
 //     administrator and a kubelet that has stopped its own Lease, which it renews without a watch; or else a deleted node
 //     that lets a request for each block go unanswered for ten minutes (block.Leader.RemoveNode).
+//     An agent whose watch stalls also learns of a twin by the epoch that this writes into the NodeState.
 //   - A Lease that is older than the holder wrote it was restored from a backup. That ends the session, so the node
 //     registers again, and compares its blocks with the datastore.
 

@@ -469,6 +469,54 @@ func TestSessionExists(t *testing.T) {
 	})
 }
 
+// deafSessions is a Backend whose sessions do not notice that they were taken over, as when the watch of a Lease stalls.
+type deafSessions struct{ datastore.Backend }
+
+type deafSession struct {
+	datastore.Session
+	ctx context.Context
+	end context.CancelFunc
+}
+
+func (b deafSessions) OpenSession(ctx context.Context, name, holder string, ttl time.Duration, takeOver func(string) bool) (datastore.Session, error) {
+	s, err := b.Backend.OpenSession(ctx, name, holder, ttl, takeOver)
+	if err != nil {
+		return nil, err
+	}
+	ctx, end := context.WithCancel(ctx)
+	return deafSession{s, ctx, end}, nil
+}
+
+func (s deafSession) Context() context.Context { return s.ctx }
+
+func (s deafSession) Close(ctx context.Context) error {
+	s.end()
+	return s.Session.Close(ctx)
+}
+
+// TestUnnoticedTwin: an agent that has missed the loss of its session claims nothing once its twin does.
+func TestUnnoticedTwin(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		b := datastoretest.NewFake()
+		createPool(t, b, "lan", "192.0.2.0/24", v1alpha1.PoolFlat)
+		first := start(t, deafSessions{b}, "n1", t.TempDir(), func(c *Config) { c.Lead = nil })
+		challenger, err := b.OpenSession(t.Context(), "node/n1", "twin", datastore.SessionTTL, func(string) bool { return true })
+		if err != nil {
+			t.Fatal(err)
+		}
+		_ = challenger.Close(t.Context())
+		twin := start(t, b, "n1", t.TempDir())
+		time.Sleep(block.RecoveryTime + 2*checkInterval)
+		if _, err := twin.add(t, "lan", "c1"); err != nil {
+			t.Fatal(err)
+		}
+		if err := first.claim(t.Context(), client.Claim{Pool: "lan", Owner: "c2"}, netip.Addr{}); !errors.Is(err, datastore.ErrSessionExists) {
+			t.Errorf("a claim of the first agent: %v", err)
+		}
+	})
+}
+
 // TestPause: an idle agent sends no requests of its own. While the datastore pauses it claims nothing, and afterwards it goes on
 // without a write and without a list.
 func TestPause(t *testing.T) {
@@ -777,7 +825,7 @@ func TestRestoredRevision(t *testing.T) {
 	t.Parallel()
 	n := start(t, datastoretest.NewFake(), "n1", t.TempDir())
 	eventually(t, "cached", func() bool { return len(n.cluster().Nodes) == 1 })
-	if err := n.checkNode(t.Context(), &registration{}); err != nil {
+	if err := n.checkNode(t.Context(), &registration{writtenEpoch: 1, epoch: 1}); err != nil {
 		t.Errorf("as it was written: %v", err)
 	}
 	if err := n.checkNode(t.Context(), &registration{writtenEpoch: 1 << 40}); !errors.Is(err, errRestored) {

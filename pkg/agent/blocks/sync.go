@@ -206,8 +206,11 @@ func (t *Task) writeNode(ctx context.Context, r *registration) error {
 // errRestored has the node register again, which takes back its blocks.
 var errRestored = errors.New("the record of this node was deleted or rolled back: the datastore was restored from a backup, or the node was removed")
 
-// checkNode returns errRestored if another process has deleted an object of this node, or written an older epoch. It reads
-// an object that the cache lacks, since the cache may be behind.
+// errTwin has the node check its session, whose loss it may have missed.
+var errTwin = errors.New("another agent has registered with the identity of this node")
+
+// checkNode returns errRestored if another process has deleted an object of this node, or written an older epoch, and errTwin for
+// a newer one. It reads an object that the cache lacks, since the cache may be behind.
 func (t *Task) checkNode(ctx context.Context, r *registration) error {
 	c := t.cluster()
 	if !slices.ContainsFunc(c.Nodes, func(n datastore.Node) bool { return n.Name == string(t.Node) }) {
@@ -215,10 +218,13 @@ func (t *Task) checkNode(ctx context.Context, r *registration) error {
 			return errRestored
 		}
 	}
-	if len(c.OwnState) == 0 || c.OwnState[0].Spec.Epoch < r.writtenEpoch {
+	if len(c.OwnState) == 0 || c.OwnState[0].Spec.Epoch != r.writtenEpoch {
 		s, err := t.Client.NodeState(ctx, t.Node)
 		if errors.Is(err, datastore.ErrNotFound) || err == nil && s.Spec.Epoch < r.writtenEpoch {
 			return errRestored
+		}
+		if err == nil && s.Spec.Epoch > r.epoch {
+			return errTwin
 		}
 	}
 	return nil
