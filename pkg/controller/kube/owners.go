@@ -8,6 +8,7 @@ import (
 	appsv1 "k8s.io/api/apps/v1"
 	apierrors "k8s.io/apimachinery/pkg/api/errors"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/util/validation"
 	"k8s.io/client-go/tools/cache"
 	"k8s.io/utils/ptr"
 )
@@ -47,7 +48,8 @@ func (o *owners) run(ctx context.Context, changed func()) {
 // OrdinalExists implements controller.Kubernetes. The cache may lack a new StatefulSet, so only the API server can say no.
 func (o *owners) OrdinalExists(ctx context.Context, pod string) (bool, error) {
 	namespace, name, ordinal, ok := splitOrdinal(pod)
-	if !ok {
+	// A node can write any owner into a block, and the client refuses some names with an error.
+	if !ok || len(validation.IsDNS1123Label(namespace))+len(validation.IsDNS1123Subdomain(name)) > 0 {
 		return false, nil
 	}
 	if exists, known := o.SeemsOrdinal(pod); exists || !known {

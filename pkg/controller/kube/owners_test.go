@@ -2,6 +2,8 @@ package kube
 
 import (
 	"fmt"
+	"net/http"
+	"net/http/httptest"
 	"net/netip"
 	"testing"
 	"time"
@@ -9,7 +11,9 @@ import (
 	appsv1 "k8s.io/api/apps/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/watch"
+	"k8s.io/client-go/rest"
 	clienttesting "k8s.io/client-go/testing"
+	"k8s.io/client-go/tools/cache"
 
 	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/datastore"
@@ -70,4 +74,28 @@ func TestStatefulSetNotCached(t *testing.T) {
 		f.must(f.statefulSets("shop").Create(f.Context(), statefulSet(1, 3), metav1.CreateOptions{}))
 		f.reserve()("123")
 	})
+}
+
+// syncedInformer has read everything without running.
+type syncedInformer struct {
+	cache.TypedSharedIndexInformer[*appsv1.StatefulSet]
+}
+
+func (syncedInformer) HasSynced() bool { return true }
+
+// TestHostileOwner: an owner that a node has made up does not exist. An error for it would keep all other reservations from ending.
+func TestHostileOwner(t *testing.T) {
+	server := httptest.NewServer(http.NotFoundHandler())
+	defer server.Close()
+	client, err := NewClient(&rest.Config{Host: server.URL})
+	if err != nil {
+		t.Fatal(err)
+	}
+	o := newOwners(client, func() {})
+	o.statefulSets = syncedInformer{o.statefulSets}
+	for _, owner := range []string{"shop/db-0", "shop/a/db-0", "/db-0", "../db-0", "shop/%-0", "shop/..-0", "shop/-0", "-0", ""} {
+		if exists, err := o.OrdinalExists(t.Context(), owner); exists || err != nil {
+			t.Errorf("%q: %t, %v", owner, exists, err)
+		}
+	}
 }
