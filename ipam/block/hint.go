@@ -1,6 +1,7 @@
 package block
 
 import (
+	"cmp"
 	"maps"
 	"math/rand/v2"
 	"net/netip"
@@ -19,6 +20,9 @@ const (
 	promiseTime = 5 * time.Second
 	// maxPromises is how many hints an Index remembers of one node.
 	maxPromises = 1024
+	// An Index stops counting the hints of a node when maxUnused of them have led to no record, until none has for unusedTime.
+	// Else a node could keep the last addresses, and all of a quota, from the others by asking.
+	maxUnused, unusedTime = 4, time.Minute
 	// guesses is how many random blocks an Index tries before it walks the ranges.
 	guesses = 32
 	// maxFree is how many free blocks a survey has.
@@ -74,6 +78,13 @@ type Index struct {
 	// promises are sorted by their end, and promisesOf counts them.
 	promises   []*promise
 	promisesOf counter[datastore.NodeID]
+	unused     map[datastore.NodeID]unusedHints
+}
+
+// unusedHints counts the promises of a node that have led to no record. The count is void from until on.
+type unusedHints struct {
+	count int
+	until time.Time
 }
 
 // promise is a block that was given as a hint, or a pod that was told that its namespace has addresses left.
@@ -139,6 +150,7 @@ func addresses(blocks counter[length], of ipam.RangeSet) (sum uint64) {
 func (x *Index) pool(name string) *poolIndex {
 	if x.pools == nil {
 		x.pools, x.promisesOf = make(map[string]*poolIndex), make(counter[datastore.NodeID])
+		x.unused = make(map[datastore.NodeID]unusedHints)
 	}
 	if x.pools[name] == nil {
 		x.pools[name] = &poolIndex{
@@ -193,17 +205,24 @@ func (x *Index) forgetEmpty(pool string) {
 	}
 }
 
-// promise remembers p, in place of an earlier promise of its block or pod.
+// promise remembers p, in place of a promise of its block or pod to another node. A node cannot prolong its own.
 func (x *Index) promise(now time.Time, p promise) {
-	if x.promisesOf[p.node] >= maxPromises {
+	unused := x.unused[p.node]
+	if !now.Before(unused.until) {
+		delete(x.unused, p.node)
+	} else if unused.count >= maxUnused {
+		return
+	}
+	in, namespace := x.pool(p.pool), ipam.NamespaceOf(p.pod)
+	earlier := cmp.Or(in.promised[p.block], in.admitted[namespace][p.pod])
+	if x.promisesOf[p.node] >= maxPromises || earlier != nil && earlier.node == p.node {
 		return
 	}
 	p.until = now.Add(promiseTime)
 	x.promises = append(x.promises, &p)
 	x.promisesOf.add(p.node, 1)
-	in, namespace := x.pool(p.pool), ipam.NamespaceOf(p.pod)
 	if p.block.IsValid() {
-		in.end(in.promised[p.block])
+		in.end(earlier)
 		in.promised[p.block] = &p
 		in.promisedLengths.add(lengthOf(p.block), 1)
 		return
@@ -214,20 +233,23 @@ func (x *Index) promise(now time.Time, p promise) {
 	in.admitted[namespace][p.pod] = &p
 }
 
-// end ends a promise, if it still counts. p may be nil.
-func (in *poolIndex) end(p *promise) {
+// end ends a promise, and reports whether it has still counted. p may be nil.
+func (in *poolIndex) end(p *promise) (counted bool) {
 	if p == nil {
-		return
+		return false
 	}
 	if in.promised[p.block] == p {
+		counted = true
 		delete(in.promised, p.block)
 		in.promisedLengths.add(lengthOf(p.block), -1)
 	}
 	if namespace := ipam.NamespaceOf(p.pod); in.admitted[namespace][p.pod] == p {
+		counted = true
 		if delete(in.admitted[namespace], p.pod); len(in.admitted[namespace]) == 0 {
 			delete(in.admitted, namespace)
 		}
 	}
+	return counted
 }
 
 func (x *Index) expire(now time.Time) {
@@ -235,7 +257,9 @@ func (x *Index) expire(now time.Time) {
 		p := x.promises[0]
 		x.promises[0], x.promises = nil, x.promises[1:]
 		x.promisesOf.add(p.node, -1)
-		x.pool(p.pool).end(p)
+		if x.pool(p.pool).end(p) {
+			x.unused[p.node] = unusedHints{x.unused[p.node].count + 1, p.until.Add(unusedTime)}
+		}
 		x.forgetEmpty(p.pool)
 	}
 }

@@ -251,3 +251,45 @@ func TestAddDoesNotWait(t *testing.T) {
 		}
 	}
 }
+
+// TestBrokenPromises: a node that asks all the time and claims nothing keeps neither addresses nor quota from the others.
+func TestBrokenPromises(t *testing.T) {
+	c := newCluster(t, 0, "quota: {total: 100, perNamespace: 10}", "10.5.0.0/24")
+	for name, hostile := range map[string]Question{"free": {}, "requested": {Requested: netip.MustParseAddr("192.0.2.0")}} {
+		var x Index
+		honest, refused := Question{Pool: "lan", Ranges: addrs("10.5.0.1")}, 0
+		hostile.Pool, hostile.Ranges = honest.Pool, honest.Ranges
+		for second := range 60 {
+			now := c.now.Add(time.Duration(second) * time.Second)
+			for i := range 200 {
+				hostile.Requested = hostile.Requested.Next()
+				if _, err := x.Hint(now, "captured", c.pool, hostile); err != nil {
+					t.Fatal(err)
+				}
+				x.UsedElsewhere(now, "captured", c.pool.Pool, fmt.Sprint("victim/", i))
+			}
+			node := datastore.NodeID(fmt.Sprint("n", second))
+			h, err := x.Hint(now, node, c.pool, honest)
+			if err != nil || !h.Free.IsValid() || x.UsedElsewhere(now, node, c.pool.Pool, "victim/web") > 0 {
+				refused++
+			}
+		}
+		if refused > int(promiseTime/time.Second) {
+			t.Errorf("%s: other nodes are refused in %d of 60 seconds", name, refused)
+		}
+	}
+}
+
+// TestReservationsOutsideQuota: the quota of a namespace counts the addresses that are in use, and not those that are only reserved.
+func TestReservationsOutsideQuota(t *testing.T) {
+	c := newCluster(t, 0, "quota: {perNamespace: 10}", "10.5.0.0/24")
+	var x Index
+	for i, node := range []datastore.NodeID{"n2", "", ""} {
+		x.Update(datastore.Block{}, datastore.Block{BlockSpec: datastore.BlockSpec{PoolName: "lan", Node: node, InUse: node != "",
+			CIDR: netip.MustParsePrefix(fmt.Sprintf("10.5.0.%d/32", i+2)), Owner: fmt.Sprint("shop/db-", i),
+			Reservation: ipam.Reservation{Kind: ipam.OwnerStatefulSet, Interface: "eth0"}}})
+	}
+	if n := x.UsedElsewhere(c.now, "n1", c.pool.Pool, "shop/db-3"); n != 1 {
+		t.Errorf("%d addresses count", n)
+	}
+}
