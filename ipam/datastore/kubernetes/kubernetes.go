@@ -49,6 +49,8 @@ const (
 	requestTimeout = 5 * time.Second
 	// pageSize is the number of objects that a list reads at once.
 	pageSize = 500
+	// pageRetries is how often a page after the first is asked for again if it is late. 150,000 blocks are 300 pages.
+	pageRetries = 3
 )
 
 // Config of the connection to a cluster.
@@ -264,16 +266,21 @@ func (b *Backend) List(ctx context.Context, kind datastore.Kind, s datastore.Sel
 }
 
 func (b *Backend) list(ctx context.Context, path, fields string) (all []resource, version string, err error) {
-	for next := ""; ; {
+	for next, retries := "", 0; ; {
 		var page struct {
 			metav1.ListMeta `json:"metadata"`
 			Items           []resource `json:"items"`
 		}
 		r := b.client.Get().AbsPath(path).Param("fieldSelector", fields).Param("limit", strconv.Itoa(pageSize)).Param("continue", next)
-		if err := send(ctx, r, nil, &page); err != nil {
+		err := send(ctx, r, nil, &page)
+		if errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil && next != "" && retries < pageRetries {
+			retries++
+			continue
+		}
+		if err != nil {
 			return nil, "", err
 		}
-		all = append(all, page.Items...)
+		all, retries = append(all, page.Items...), 0
 		if next = page.Continue; next == "" {
 			return all, page.ResourceVersion, nil
 		}

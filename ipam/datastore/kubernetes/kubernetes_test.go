@@ -4,10 +4,14 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/http"
+	"net/http/httptest"
 	"net/netip"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -248,5 +252,36 @@ func TestAllocatedVNI(t *testing.T) {
 	write("PUT", path+"/a", "a", `{"ipam":{"pool":"pods"},"type":"HostGW"}`, fmt.Sprint(read("a").Revision))
 	if got := read("a"); got.VNI() != 0 || got.Port() != 0 {
 		t.Errorf("with the type hostgw: %+v", got)
+	}
+}
+
+// TestLatePage: a busy API server answers one page of many too late. The list goes on from there.
+func TestLatePage(t *testing.T) {
+	t.Parallel()
+	var late atomic.Bool
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		switch {
+		case r.URL.Query().Get("continue") == "":
+			fmt.Fprint(w, `{"metadata": {"continue": "b"}, "items": [{"metadata": {"name": "a"}}]}`)
+		case !late.Swap(true):
+			fmt.Fprint(w, "{")
+			w.(http.Flusher).Flush()
+			<-r.Context().Done()
+		default:
+			fmt.Fprint(w, `{"metadata": {"resourceVersion": "7"}, "items": [{"metadata": {"name": "b"}}]}`)
+		}
+	}))
+	defer server.Close()
+	file := filepath.Join(t.TempDir(), "kubeconfig")
+	text := fmt.Appendf(nil, "{current-context: a, clusters: [{name: a, cluster: {server: %q}}], contexts: [{name: a, context: {cluster: a}}]}", server.URL)
+	if err := os.WriteFile(file, text, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	b, err := kubernetes.New(kubernetes.Config{Kubeconfig: file})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if l, err := b.List(t.Context(), datastore.BlockKind, datastore.Selector{}); err != nil || len(l.Objects) != 2 || l.Revision != 7 {
+		t.Errorf("List: %+v, %v", l, err)
 	}
 }
