@@ -320,9 +320,11 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
           resources:
+            limits:
+              memory: 1Gi
             requests:
               cpu: 20m
-              memory: 64Mi
+              memory: 100Mi
           volumeMounts:
             - {name: config, mountPath: /etc/underlay}
             - {name: secret-0, mountPath: /etc/underlay/secrets/bgp}
@@ -409,9 +411,11 @@ spec:
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
           resources:
+            limits:
+              memory: 2Gi
             requests:
-              cpu: 20m
-              memory: 64Mi
+              cpu: 50m
+              memory: 256Mi
           volumeMounts:
             - {name: run, mountPath: /run/underlay}
       volumes:

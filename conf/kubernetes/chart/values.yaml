@@ -35,8 +35,14 @@ config: {}
 # The Secrets in the namespace of the agents that passwordSecretRef of a BGPConfiguration may name. They need not exist yet.
 bgpSecrets: [bgp]
 
+# Of each agent, and of each controller. The limits are enough for 5,000 nodes and 150,000 pods. The request of the controller is for
+# 1,000 nodes and 30,000 pods; see conf/docs/operations/sizing.md.
 resources:
-  requests: {cpu: 20m, memory: 64Mi}
+  requests: {cpu: 20m, memory: 100Mi}
+  limits: {memory: 1Gi}
+controllerResources:
+  requests: {cpu: 50m, memory: 256Mi}
+  limits: {memory: 2Gi}
 nodeSelector: {kubernetes.io/os: linux}
 # Further tolerations of the controller, for clusters in which all nodes have taints. The agents tolerate every taint.
 tolerations: []

@@ -73,7 +73,7 @@ spec:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
-          resources: {{- toYaml .Values.resources | nindent 12 }}
+          resources: {{- toYaml .Values.controllerResources | nindent 12 }}
           volumeMounts:
             - {name: run, mountPath: /run/underlay}
       volumes:
