@@ -316,10 +316,10 @@ func TestOnlyNamedSets(t *testing.T) {
 		c, a, captured := newCluster(t), newAgent(), newAgent()
 		p := c.addPolicy("NetworkPolicy", "namespace: shop", "{podSelector: {matchLabels: {app: db}}, ingress: [{from: ["+fromWeb+"]}]}")
 		c.addPod("shop", 1, "n2", "web")
-		a.connect(c, "n1")
-		if c.addPod("shop", 2, "n1", "db"); len(a.sets) > 1 {
-			t.Fatal(a.sets)
+		if a.connect(c, "n1"); len(a.sets) > 0 {
+			t.Fatalf("a node without pods has %v", a.sets)
 		}
+		c.addPod("shop", 2, "n1", "db")
 		settle()
 		if a.want(p); size(&a.store) != 1 {
 			t.Fatalf("the node of the pod has %v", membersIn(&a.store))
