@@ -320,8 +320,6 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
           resources:
-            limits:
-              memory: 1Gi
             requests:
               cpu: 20m
               memory: 100Mi

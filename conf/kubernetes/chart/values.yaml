@@ -35,11 +35,10 @@ config: {}
 # The Secrets in the namespace of the agents that passwordSecretRef of a BGPConfiguration may name. They need not exist yet.
 bgpSecrets: [bgp]
 
-# Of each agent, and of each controller. The limits are enough for 5,000 nodes and 150,000 pods. The request of the controller is for
-# 1,000 nodes and 30,000 pods; see conf/docs/operations/sizing.md.
+# Of each agent, in a cluster of any size. Set no memory limit: the kernel may count the connections of guarded pods as memory of the agent.
 resources:
   requests: {cpu: 20m, memory: 100Mi}
-  limits: {memory: 1Gi}
+# Of each controller. The request is for 1,000 nodes and 30,000 pods, the limit for 5,000 and 150,000; see conf/docs/operations/sizing.md.
 controllerResources:
   requests: {cpu: 50m, memory: 256Mi}
   limits: {memory: 2Gi}
