@@ -63,3 +63,34 @@ func TestClusterKubernetes(t *testing.T) {
 		t.Errorf("underlayctl node list does not say how old its answer may be:\n%s", out)
 	}
 }
+
+// TestBootKubernetes: after a power cut, the Lease of the last boot is still there. The next agent challenges it, and claims.
+func TestBootKubernetes(t *testing.T) {
+	t.Parallel()
+	c, api := e2etest.NewKubernetesCluster(t, 2)
+	c.Apply(lab.Pool("few", `
+		ipv4: {ranges: [{subnet: 192.0.2.0/24, start: 192.0.2.100, end: 192.0.2.111}]},
+		ipv6: {ranges: [{subnet: "2001:db8::/64", start: "2001:db8::100", end: "2001:db8::10b"}]}`))
+	h2 := c.Nodes[1]
+	h2.StopAgent(syscall.SIGKILL)
+	if err := h2.Reboot(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	// The machine keeps its boot ID, so the holder gets another one.
+	const lease = "/apis/coordination.k8s.io/v1/namespaces/underlay/leases/node.h2"
+	text, err := api.Request("GET", lease, "")
+	if err == nil {
+		_, err = api.Request("PUT", lease, strings.Replace(text, ", boot ", ", boot last-", 1))
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	began := time.Now()
+	c.StartAgents()
+	e2etest.Attach(t, h2.Host, "a", h2.FromPool("few", nil)) // the node has no block yet
+	took := time.Since(began).Round(time.Second)
+	t.Logf("the node has claimed an address %v after its boot", took)
+	if took < 10*time.Second { // a challenge takes 15 seconds
+		t.Error("the agent has not waited for an answer of the last one")
+	}
+}
