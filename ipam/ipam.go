@@ -174,6 +174,8 @@ type AttachmentRecord struct {
 	PodUID string          `json:"podUID,omitempty"`
 	MAC    string          `json:"mac,omitempty"`
 	Shared SharedResources `json:"shared,omitzero"`
+	// Machine that uses the interface; zero for a container.
+	Machine Machine `json:"machine,omitzero"`
 	// Pool, PoolUID and Tenant of the addresses; see AddressRecord.
 	Pool    string `json:"pool,omitempty"`
 	PoolUID string `json:"poolUID,omitempty"`

@@ -27,7 +27,12 @@ type AllocateRequest struct {
 	MACSeed   string
 	Owner     string
 	// Name under which the container returns; "" if it does not. A sticky pool reserves the addresses for it, as their Owner.
-	Name    string
+	Name string
+	// Kind of the owner with that Name, if the agent was asked for it before the allocation. A virtual machine and an
+	// IPAMClaim reserve their addresses in any flat cluster pool.
+	Kind OwnerKind
+	// Machine is recorded. With Standby, the attachment gets the addresses that the machine has on another node.
+	Machine Machine
 	PodUID  string
 	Runtime string
 	Netns   Netns

@@ -26,6 +26,11 @@ type OwnerKind string
 const (
 	// OwnerStatefulSet is an ordinal of a StatefulSet, named as its pod. It exists while the StatefulSet has that ordinal.
 	OwnerStatefulSet OwnerKind = "StatefulSet"
+	// OwnerVirtualMachine is a machine of KubeVirt, named "namespace/vm/name". It exists while a VirtualMachine or a
+	// VirtualMachineInstance has that name.
+	OwnerVirtualMachine OwnerKind = "VirtualMachine"
+	// OwnerIPAMClaim is an IPAMClaim, named "namespace/ipamclaim/name". It exists as long as that object.
+	OwnerIPAMClaim OwnerKind = "IPAMClaim"
 	// OwnerName is the name of a container, of which nothing else is known. It exists until Pool.StickyFor after its last
 	// container.
 	OwnerName OwnerKind = "Name"
