@@ -199,7 +199,7 @@ func (t *tx) allocatedTo(have ipam.AttachmentRecord, a netip.Addr) (ipam.Address
 func (t *tx) store(out *ipam.Allocation, req ipam.AllocateRequest, choices []choice, old ipam.AttachmentRecord) error {
 	next := ipam.AttachmentRecord{
 		Attachment: req.Attachment, Runtime: req.Runtime, Netns: req.Netns, Owner: req.Owner, PodUID: req.PodUID, MAC: req.MAC, Shared: req.Shared, ConflictDetectionOff: req.ConflictDetectionOff, Since: t.now,
-		NetworkRevision: req.NetworkRevision, PoolVLAN: req.Pool.VLAN,
+		NetworkRevision: req.NetworkRevision, PoolVLAN: req.Pool.VLAN, Machine: req.Machine,
 	}
 	if next.Derived = req.Derived; req.Derived.PoolRoutes {
 		next.Derived.Routes = out.Routes
