@@ -224,9 +224,9 @@ packages:
 	apt-get update -qq
 	DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends -o DPkg::Lock::Timeout=120 $${missing[@]}
 	# The tests start daemons of their own; Debian's would stay behind.
-	for daemon in containerd:containerd etcd-server:etcd bird2:bird frr:frr keepalived:keepalived; do
+	for daemon in containerd:containerd etcd-server:etcd bird2:bird frr:frr keepalived:keepalived kea-dhcp4-server:kea-dhcp4-server isc-dhcp-relay:isc-dhcp-relay; do
 		if [[ " $${missing[*]} " == *" $${daemon%:*} "* ]]; then
-			systemctl disable --now $${daemon#*:} 2>/dev/null || true
+			systemctl disable --now $${daemon#*:} 2>/dev/null || invoke-rc.d $${daemon#*:} stop >/dev/null 2>&1 || true
 		fi
 	done
 
@@ -254,6 +254,8 @@ kernel: PACKAGES := ca-certificates $(GUEST)
 kernel: root packages ## the kernels of the guests in which some tests run, into /usr/local/lib/uml
 	@for release in forky trixie; do sh e2e/vm/install.sh /usr/local/lib/uml/$$release; done
 
+DHCP_SERVERS := dnsmasq-base kea-dhcp4-server isc-dhcp-relay
+
 STAGES := packages kernel lint test-packages test-e2e test-guest
 
 # Packages whose tests do one thing after the other for long, or link servers that take
@@ -261,7 +263,7 @@ STAGES := packages kernel lint test-packages test-e2e test-guest
 SEQUENTIAL := ipam/block ipam/datastore/kubernetes pkg/underlayctl
 
 .PHONY: test
-test: PACKAGES := ca-certificates curl procps iproute2 iputils-ping nftables ethtool keepalived busybox-static bird2 frr containerd runc etcd-server etcd-client clang-14 llvm-14 libbpf-dev linux-libc-dev $(GUEST)
+test: PACKAGES := ca-certificates curl procps iproute2 iputils-ping nftables ethtool keepalived busybox-static bird2 frr containerd runc etcd-server etcd-client clang-14 llvm-14 libbpf-dev linux-libc-dev $(DHCP_SERVERS) $(GUEST)
 test: root ## everything but the benchmarks; sets a fresh Debian machine up by itself
 	@times=
 	trap 'printf "\n== times ==\n%s" "$$times"' EXIT
@@ -317,7 +319,7 @@ chaos: root packages ## the fault campaign: three hosts, all plugins, every faul
 	go test -count=1 -timeout 3h -v ./e2e/chaos -duration $(or $(DURATION),30m) -seed $(or $(SEED),0) -fault '$(FAULT)' -journal '$(abspath $(LOGS))'
 
 .PHONY: test-guest
-test-guest: PACKAGES := ca-certificates iproute2 iputils-ping $(GUEST)
+test-guest: PACKAGES := ca-certificates iproute2 iputils-ping dnsmasq-base $(GUEST)
 test-guest: root packages kernel ## conformance, and tests for which most kernels lack something, on one that has it (RUN=TestName of the latter)
 	@$(call section,tests on a guest's kernel)
 	$(if $(RUN),go test -count=1 -timeout 30m ./e2e/vm/guest -run TestGuest -tests '$(RUN)'; exit)
@@ -412,7 +414,7 @@ kubernetes: hyperkube
 TEST_SCALE := go test -count=1 -timeout 60m -v ./e2e/scale/kubernetes -programs $(KUBERNETES) -bin $(abspath $(BIN))
 
 .PHONY: test-kubernetes
-test-kubernetes: PACKAGES := ca-certificates procps busybox-static bird2 containerd runc etcd-server iproute2 iputils-ping iptables nftables
+test-kubernetes: PACKAGES := ca-certificates procps busybox-static bird2 dnsmasq-base containerd runc etcd-server iproute2 iputils-ping iptables nftables
 test-kubernetes: root packages kubernetes build ## tests in a Kubernetes cluster, and a small size of test-scale (RUN=TestName)
 	@$(call section,tests in Kubernetes)
 	go test -count=1 -timeout 60m ./e2e/kubernetes -programs $(KUBERNETES) -test.run '$(RUN)' $(if $(KILL),-kill-controllers $(KILL))
