@@ -1,5 +1,7 @@
 package ipam
 
+import "strings"
+
 // Machine is the virtual machine whose guest uses an interface of a pod, with the pod's addresses and MAC. The zero value is none.
 type Machine struct {
 	// Name of the VirtualMachineInstance, "namespace/name", and its UID. Both pods of a live migration have the same.
@@ -13,3 +15,6 @@ type Machine struct {
 
 // IsZero reports whether there is no machine.
 func (m Machine) IsZero() bool { return m.UID == "" }
+
+// IsLauncher reports whether a pod, "namespace/name", has the name of one in which KubeVirt runs a machine.
+func IsLauncher(pod string) bool { return strings.Contains(pod, "/virt-launcher-") }
