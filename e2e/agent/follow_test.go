@@ -209,3 +209,20 @@ func TestFollowHostgw(t *testing.T) {
 		t.Errorf("after %s: the agent restores masquerading only at its resyncs", took)
 	}
 }
+
+// TestGuestCannotFollow: the agent cannot change the MTU of a virtual machine, and says so while it differs.
+func TestGuestCannotFollow(t *testing.T) {
+	t.Parallel()
+	h := e2etest.NewCluster(t, 1).Nodes[0]
+	g := e2etest.Rewire(h.Host, e2etest.Attach(t, h.Host, "launcher", e2etest.Conf(t, h.Host, e2etest.Keys{"guard": true})))
+	for _, mtu := range []string{"1400", "1500"} {
+		e2etest.IP(t, h.Namespace, "link set "+lab.Parent+" mtu "+mtu)
+		e2etest.Eventually(t, "the status for MTU "+mtu, func() bool {
+			out, _ := h.TryCtl("status")
+			return strings.Contains(out, "virtual machines started: "+g.Pod.Runtime.ContainerID) == (mtu == "1400")
+		})
+		if got := e2etest.MustLink(t, g.Pod.Namespace, g.NIC).MTU; got != 1500 {
+			t.Errorf("%s has MTU %d, and its guest 1500", g.NIC, got)
+		}
+	}
+}

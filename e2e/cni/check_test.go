@@ -7,7 +7,6 @@ import (
 
 	"github.com/underlay-cni/underlay/e2e/e2etest"
 	"github.com/underlay-cni/underlay/e2e/lab"
-	"github.com/underlay-cni/underlay/pkg/testutil"
 )
 
 // routed is Conf with a default route and a route to a network behind a router.
@@ -94,18 +93,6 @@ func TestCheckIgnores(t *testing.T) {
 		e2etest.Exec(t, a.Namespace, strings.Fields(command)...)
 		e2etest.WantOK(t, "CHECK after "+command, a.CNI.Check(t.Context(), a.Conf, a.Runtime))
 	}
-}
-
-// TestCheckKubeVirt: for a virtual machine, KubeVirt renames the link, and adds a dummy interface with its name and addresses.
-func TestCheckKubeVirt(t *testing.T) {
-	testutil.Require(t, "dummy")
-	t.Parallel()
-	h := e2etest.OneHost(t)
-	a := e2etest.Attach(t, h, "c1", routed(t, h))
-	e2etest.IP(t, a.Namespace, "link set eth0 down", "link set eth0 name eth0-nic", "addr flush dev eth0-nic", "link set eth0-nic up", "link add eth0 type dummy")
-	e2etest.WantError(t, a.CNI.Check(t.Context(), a.Conf, a.Runtime), e2etest.CodeCheck, "eth0", a.Addrs[0].String())
-	e2etest.IP(t, a.Namespace, "addr add "+a.Addrs[0].String()+"/24 dev eth0", "addr add "+a.Addrs[1].String()+"/64 dev eth0")
-	e2etest.WantOK(t, "CHECK", a.CNI.Check(t.Context(), a.Conf, a.Runtime))
 }
 
 // CHECK fails if duplicate address detection finds the container's address on another

@@ -164,15 +164,19 @@ func (h *host) inspect(ns *netns.NS) (found []ipam.DiscoveredAttachment, err err
 		if !onHost {
 			continue
 		}
-		f := ipam.DiscoveredAttachment{Netns: at, MAC: l.MAC.String()}
-		if f.Addresses, err = allocatedAddrs(handle, l); errors.Is(err, rtnl.ErrNotFound) {
+		known, ours := ParseAlias(l.Alias)
+		holder := l
+		if ours {
+			known.Attachment.IfName, holder = h.beforeRewiring(l, known.Attachment, links)
+		}
+		f := ipam.DiscoveredAttachment{Netns: at, MAC: holder.MAC.String()}
+		if f.Addresses, err = allocatedAddrs(handle, holder); errors.Is(err, rtnl.ErrNotFound) {
 			continue // the link was deleted meanwhile
 		} else if err != nil {
 			return nil, err
 		}
-		if known, ok := ParseAlias(l.Alias); ok {
+		if ours {
 			f.Attachment, f.Tenant, f.Shared = known.Attachment, known.Tenant, known.Shared
-			f.Attachment.IfName = l.Name
 			if l.Kind == "veth" {
 				f.Shared.Guard, f.Shared.Segment.VNI = h.guarded[l.Parent], h.segmentOf(known.Shared.Parent)
 			} else {

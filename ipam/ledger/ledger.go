@@ -9,6 +9,7 @@
 //   - An address of a pool is allocated to at most one attachment. Allocate usually reads a few records. In
 //     a sticky pool, it also reads the attachments of the network; in a full pool, all addresses of the range set.
 //   - What has to outlast the ledger is in SavedFile: the reservations of local pools, and the owners of addresses.
+//     MachinesFile has which attachments are those of virtual machines.
 //   - Each allocation and release is written to the audit log after the commit. The log is for people, and may lack lines: an
 //     error is only logged.
 package ledger
@@ -50,7 +51,7 @@ type Options struct {
 	RunDir string
 	// AuditLog is the path of the audit log; default DefaultAuditLog.
 	AuditLog string
-	// DataDir holds SavedFile; default: the directory of AuditLog if that is set, else ipam.DataDir.
+	// DataDir holds SavedFile and MachinesFile; default: the directory of AuditLog if that is set, else ipam.DataDir.
 	DataDir string
 	// Now is the wall clock; default fault.Now.
 	Now func() time.Time
@@ -184,6 +185,9 @@ func (l *Ledger) transact(boot string, write bool, fn func(*tx) error) (t *tx, e
 			return err
 		}
 		if err := fn(t); err != nil || !t.changed {
+			return err
+		}
+		if err := l.saveMachines(t); err != nil {
 			return err
 		}
 		if err := l.save(t); err != nil {

@@ -54,7 +54,7 @@ func OpenNetns(rec ipam.Netns) (*netns.NS, error) {
 	return n, nil
 }
 
-// OpenLink returns the link of an attachment, and a handle on its namespace, which the caller closes. The error wraps netns.ErrGone if
+// OpenLink returns the result of FindLink, and a handle on its namespace, which the caller closes. The error wraps netns.ErrGone if
 // the namespace no longer exists, and rtnl.ErrNotFound if the link does not.
 func OpenLink(a ipam.AttachmentRecord) (h *rtnl.Handle, l rtnl.Link, err error) {
 	n, err := OpenNetns(a.Netns)
@@ -65,7 +65,7 @@ func OpenLink(a ipam.AttachmentRecord) (h *rtnl.Handle, l rtnl.Link, err error) 
 	if h, err = rtnl.OpenAt(n.Fd()); err != nil {
 		return nil, l, err
 	}
-	if l, err = h.LinkByName(a.Attachment.IfName); err != nil {
+	if l, err = FindLink(h, a.Attachment); err != nil {
 		h.Close()
 		return nil, l, err
 	}

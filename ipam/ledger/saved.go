@@ -188,14 +188,24 @@ func (l *Ledger) restore(t *tx, found []ipam.DiscoveredAttachment) error {
 			owners[s.Attachment], tenants[place{s.Netns, s.Address.Addr()}] = s.Owner, s.Tenant
 		}
 	}
+	machines := l.readMachines()
 	for _, f := range found {
 		f.Owner = owners[f.Attachment]
 		if f.Attachment == (ipam.AttachmentID{}) { // its link has no alias, which would name the tenant
 			f.Tenant = tenants[place{filepath.Base(f.Netns.Path), normalize(f.Addresses[0].Prefix.Addr())}]
 		}
-		if err := t.recoverAttachment(f); err != nil {
+		if i := slices.IndexFunc(machines, func(m savedMachine) bool { return m.is(f) }); i >= 0 {
+			err = t.recoverMachine(f, machines[i])
+		} else {
+			err = t.recoverAttachment(f)
+		}
+		if err != nil {
 			return err
 		}
+	}
+	t.machinesChanged = len(machines) > 0 // some may have ended
+	if err := l.saveMachines(t); err != nil {
+		return err
 	}
 	for key, s := range all {
 		if all[key], err = t.restoreAddress(s); err != nil {

@@ -74,6 +74,8 @@ type tx struct {
 	// full.
 	allocates bool
 	audit     []auditLine
+	// machinesChanged: the attachment of a virtual machine has changed, for MachinesFile.
+	machinesChanged bool
 	// unsaved are the addresses that have changed, for SavedFile. durable: one of them is or was a reservation of a local pool.
 	// byHand is set by ReleaseAddress.
 	unsaved         []ipam.AddressRecord
@@ -324,6 +326,7 @@ func (t *tx) expire(tenant string) error {
 
 // setAttachment replaces the record old of an attachment with next. A zero record stands for none.
 func (t *tx) setAttachment(old, next ipam.AttachmentRecord) error {
+	t.machinesChanged = t.machinesChanged || !old.Machine.IsZero() || !next.Machine.IsZero()
 	if old.Attachment != next.Attachment || old.Shared != next.Shared {
 		for _, e := range sharedEntries(old) {
 			if err := t.del(bucketShared, e.key); err != nil {

@@ -145,6 +145,9 @@ func (c *call) add(ctx context.Context) (res *current.Result, err error) {
 		return nil, err
 	}
 	defer a.containerNL.Close()
+	if l, err := ledger.FindRewired(a.containerNL, a.id); err == nil { // to replace it would cut the guest off
+		return nil, cni.Errorf(cni.CodeLink, "CNI_IFNAME: %q is attached already, and a virtual machine uses it as %q; run DEL first", a.req.IfName, l.Name)
+	}
 
 	// Find the parent interface.
 	if a.parentNL, err = a.openParentNL(a.containerNS); err != nil {

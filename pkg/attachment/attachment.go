@@ -265,13 +265,6 @@ func openNetns(req *cni.Request) (*netns.NS, error) {
 	return ns, nil
 }
 
-// hasAlias reports whether the alias of a link names the network and the container of an attachment. It ignores the other fields of
-// the alias, such as the tenant. An alias has no interface name.
-func hasAlias(l rtnl.Link, id ipam.AttachmentID) bool {
-	f, ok := ledger.ParseAlias(l.Alias)
-	return ok && f.Attachment.Network == id.Network && f.Attachment.ContainerID == id.ContainerID
-}
-
 // mayBelongTo reports whether a link of the container is that of the attachment, or probably
 // is: it has the name and the kind, but no alias. The reference plugins set none, and an ADD
 // that was killed may not have set it yet.
@@ -279,11 +272,11 @@ func mayBelongTo(l rtnl.Link, id ipam.AttachmentID, kind string) bool {
 	return belongsTo(l, id) || l.Name == id.IfName && l.Kind == kind && l.Alias == ""
 }
 
-// belongsTo reports whether a link has the name and the alias of the attachment. It is safe
+// belongsTo reports whether a link has the name and the alias of the attachment, or was rewired. It is safe
 // also in a namespace that may belong to another container now. The kind does not matter:
 // the configuration may have had another type at the ADD.
 func belongsTo(l rtnl.Link, id ipam.AttachmentID) bool {
-	return l.Name == id.IfName && hasAlias(l, id)
+	return l.Name == id.IfName && ledger.HasAlias(l, id) || ledger.IsRewired(l, id)
 }
 
 func describeKind(l rtnl.Link) string {

@@ -12,6 +12,7 @@ import (
 	current "github.com/containernetworking/cni/pkg/types/100"
 
 	"github.com/underlay-cni/underlay/ipam"
+	"github.com/underlay-cni/underlay/ipam/ledger"
 	"github.com/underlay-cni/underlay/pkg/cni"
 	"github.com/underlay-cni/underlay/pkg/rtnl"
 )
@@ -68,13 +69,7 @@ func Check(ctx context.Context, req *cni.Request, conf *Config) error {
 	}
 	defer parentNL.Close()
 
-	if l, lerr := containerNL.LinkByName(req.IfName); lerr == nil && l.Kind == "dummy" {
-		// For a virtual machine, KubeVirt renames the link, and replaces it by a dummy interface with its addresses.
-		err = checkAddresses(containerNL, l, addrs)
-	} else {
-		err = c.checkInterface(ctx, containerNL, parentNL, prev, prev.Interfaces[i], addrs)
-	}
-	if err != nil {
+	if err := c.checkInterface(ctx, containerNL, parentNL, prev, prev.Interfaces[i], addrs); err != nil {
 		return err
 	}
 	if c.ipamType != BuiltinIPAM {
@@ -105,6 +100,13 @@ func (c *call) checkInterface(ctx context.Context, containerNL, parentNL *rtnl.H
 	if err := c.linkType.checkGuard(ctx, c, parentNL, lowerOrPeer); err != nil {
 		return err
 	}
+	if ledger.IsRewired(l, c.id) { // a dummy interface has the addresses, and the guest the routes
+		dummy, err := containerNL.LinkByName(c.req.IfName)
+		if err != nil {
+			return cni.CheckErrorf("interface %w", err)
+		}
+		return checkAddresses(containerNL, dummy, addrs)
+	}
 	if err := checkAddresses(containerNL, l, addrs); err != nil {
 		return err
 	}
@@ -128,7 +130,7 @@ func (c *call) takeActualVLAN(containerNL, parentNL *rtnl.Handle) {
 	if c.ipam.ClusterPool == "" || c.VLAN != 0 || c.LinkInContainer || !c.hasParent() || c.Guard {
 		return
 	}
-	l, err := containerNL.LinkByName(c.req.IfName)
+	l, err := ledger.FindLink(containerNL, c.id)
 	if err != nil {
 		return // checkLink reports that
 	}
@@ -148,7 +150,7 @@ func (c *call) actualMasterName(containerNL, parentNL *rtnl.Handle) string {
 	if name != "" {
 		return name
 	}
-	l, err := containerNL.LinkByName(c.req.IfName)
+	l, err := ledger.FindLink(containerNL, c.id)
 	if err != nil || l.Kind != c.linkType.Kind() {
 		return "" // checkLink reports that
 	}
@@ -163,7 +165,7 @@ func (c *call) actualMasterName(containerNL, parentNL *rtnl.Handle) string {
 }
 
 func (c *call) checkLink(containerNL *rtnl.Handle, lowerOrPeer rtnl.Link, want *current.Interface, parentMTU int) (rtnl.Link, error) {
-	l, err := containerNL.LinkByName(c.req.IfName)
+	l, err := ledger.FindLink(containerNL, c.id)
 	if err != nil {
 		return l, cni.CheckErrorf("interface %w", err)
 	}
@@ -185,7 +187,7 @@ func (c *call) checkLink(containerNL *rtnl.Handle, lowerOrPeer rtnl.Link, want *
 			return l, cni.CheckErrorf("interface %q is not the peer of %q", l.Name, lowerOrPeer.Name)
 		}
 		return l, cni.CheckErrorf("interface %q is not on %q", l.Name, lowerOrPeer.Name)
-	case mac != nil && !bytes.Equal(l.MAC, mac):
+	case mac != nil && !bytes.Equal(l.MAC, mac) && !ledger.IsRewired(l, c.id):
 		return l, cni.CheckErrorf("interface %q has MAC %s, not %s", l.Name, l.MAC, mac)
 	case l.MTU < minMTU || l.MTU > maxMTU:
 		return l, cni.CheckErrorf("interface %q has MTU %d, not %d", l.Name, l.MTU, maxMTU)

@@ -39,7 +39,7 @@ func Del(ctx context.Context, req *cni.Request, conf *Config) error {
 	if path == "" { // nerdctl detaches a running container like this
 		path, match = sandboxOf(conf, req.IfName), belongsTo
 	}
-	linkDeletedIn, linkErr := deleteLinkAt(path, id.IfName, func(l rtnl.Link) bool { return match(l, id) })
+	linkDeletedIn, linkErr := deleteLinkAt(path, id, func(l rtnl.Link) bool { return match(l, id) })
 	linkErr = errors.Join(linkErr, t.deleteHostEnd(id), t.tearDown(ctx, id))
 	if linkErr != nil {
 		return errors.Join(err, linkErr)
@@ -126,9 +126,9 @@ func sandboxOf(conf *Config, ifName string) string {
 	return ""
 }
 
-// deleteLinkAt deletes a link, if match returns true, in the namespace at path, and returns the
+// deleteLinkAt deletes the link of an attachment, if match returns true, in the namespace at path, and returns the
 // ID of that namespace. A missing namespace or link is not an error.
-func deleteLinkAt(path, name string, match func(rtnl.Link) bool) (id netns.ID, err error) {
+func deleteLinkAt(path string, a ipam.AttachmentID, match func(rtnl.Link) bool) (id netns.ID, err error) {
 	if path == "" {
 		return id, nil
 	}
@@ -146,7 +146,7 @@ func deleteLinkAt(path, name string, match func(rtnl.Link) bool) (id netns.ID, e
 		return id, err
 	}
 	defer h.Close()
-	l, err := h.LinkByName(name)
+	l, err := ledger.FindLink(h, a)
 	if errors.Is(err, rtnl.ErrNotFound) || err == nil && !match(l) {
 		return id, nil
 	}

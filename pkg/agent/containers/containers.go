@@ -5,6 +5,7 @@
 // The ledger has the values that each container got last; see ipam.Derived. The task enters a container only if one of
 // them has changed, and applies only the difference. So what the owner of a container has added, changed or deleted stays.
 // The routes to Services are too many for that: they have a protocol number, and are compared with the list of the network.
+// The guest of a virtual machine is out of reach: there a change is a problem of the node.
 package containers
 
 import (
@@ -17,6 +18,7 @@ import (
 	"net/netip"
 	"reflect"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/underlay-cni/underlay/ipam"
@@ -52,6 +54,7 @@ func (t Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status, 
 	defer h.Close()
 	s := newSources(now, h)
 	var errs []error
+	var guests []string
 	withoutHost, oldGateway := make(map[string]int), make(map[string]int) // by network
 	for _, a := range now.Ledger.Attachments {
 		if left := minAge - time.Since(a.Since).Abs(); left > 0 {
@@ -67,7 +70,9 @@ func (t Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status, 
 		if reflect.DeepEqual(s.wanted(a), a.Derived) {
 			continue
 		}
-		if err := t.update(ctx, s, a.Attachment); err != nil {
+		if err := t.update(ctx, s, a.Attachment); errors.Is(err, errGuest) {
+			guests = append(guests, cmp.Or(a.Machine.Name, a.Owner, a.Attachment.ContainerID))
+		} else if err != nil {
 			errs = append(errs, fmt.Errorf("%s: %w", a.Attachment, err))
 		}
 	}
@@ -79,10 +84,27 @@ func (t Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status, 
 		out.Problem("GatewayChanged", fmt.Sprintf("%d containers of network %q have a gateway that their pool no longer has", oldGateway[name], name),
 			"restart them, or undo the change")
 	}
+	slices.Sort(guests)
+	if guests = slices.Compact(guests); len(guests) > 0 {
+		out.Problem("MachinesNotUpdated", "the MTU or the routes of their networks have changed since these virtual machines started: "+strings.Join(guests, ", "),
+			"restart them, or undo the change")
+	}
 	if len(errs) > 1 { // one cause may concern all containers
 		return out, fmt.Errorf("%w (and %d more)", errs[0], len(errs)-1)
 	}
 	return out, errors.Join(errs...)
+}
+
+var errGuest = errors.New("a guest has the old settings")
+
+// guestError returns errGuest if a change matters to the guest of a virtual machine. The guest has taken the MTU and the routes of
+// its pod when it started, and nothing in the pod changes them.
+func guestError(old, want ipam.Derived) error {
+	lostHost := want.Services != "" && slices.ContainsFunc(old.HostAddresses, func(a netip.Addr) bool { return !slices.Contains(want.HostAddresses, a) })
+	if lostHost || want.MTU != old.MTU || want.Services != old.Services || !slices.EqualFunc(want.Routes, old.Routes, ipam.Route.Equal) {
+		return errGuest
+	}
+	return nil
 }
 
 // update changes one container, and then its record.
@@ -103,8 +125,8 @@ func (t Task) update(ctx context.Context, s *sources, id ipam.AttachmentID) erro
 		return err
 	}
 	defer h.Close()
-	if l.Kind == "dummy" { // KubeVirt has given the link to a virtual machine
-		return nil
+	if ledger.IsRewired(l, id) {
+		return guestError(old, want)
 	}
 	c := attachment.Running{NL: h, Link: l}
 	c.HostEnd, _ = s.host.HostEnd(id)

@@ -1,0 +1,48 @@
+package ledger
+
+import (
+	"errors"
+	"io/fs"
+	"os"
+	"testing"
+
+	"github.com/google/go-cmp/cmp"
+
+	"github.com/underlay-cni/underlay/ipam"
+)
+
+// TestRebuildMachine: a new ledger knows the machine of a pod and whether it runs there, also at the moment when KubeVirt has
+// changed the MAC of the link and no interface has the address. A container that copies the alias is no machine.
+func TestRebuildMachine(t *testing.T) {
+	t.Parallel()
+	s := newScene(t, "")
+	machine := ipam.Machine{Name: "ns/db", UID: "u1", Migration: "m1", Standby: true}
+	a, err := s.try("vm", func(r *ipam.AllocateRequest) {
+		r.Machine, r.Owner, r.PodUID, r.MAC = machine, "ns/virt-launcher-db-x", "p1", "02:00:00:00:00:77"
+	})
+	must(t, err)
+	want := a.Record
+	rebuild := func(in ipam.Netns) ipam.AttachmentRecord {
+		t.Helper()
+		s.live = []ipam.DiscoveredAttachment{{Attachment: att("vm"), Netns: in, Runtime: "ctr", MAC: "02:6b:36:74:00:01"}}
+		must(t, os.Remove(s.path()))
+		s.want(s.add("other"), "10.0.0.11")
+		s.del("other")
+		r, _, _, err := s.Attachment(t.Context(), att("vm"))
+		must(t, err)
+		return r
+	}
+	for _, when := range []string{"before", "after"} {
+		if diff := cmp.Diff(want, rebuild(want.Netns), byValue); diff != "" {
+			t.Errorf("%s the switch-over (-want +got):\n%s", when, diff)
+		}
+		must(t, s.TakeOver(t.Context(), att("vm")))
+		want.Machine.Standby = false
+	}
+	if r := rebuild(ipam.Netns{Inode: 7}); !r.Machine.IsZero() {
+		t.Errorf("a link in another namespace is the machine: %+v", r)
+	}
+	if _, err := os.Stat(s.machinesPath()); !errors.Is(err, fs.ErrNotExist) {
+		t.Errorf("%s without machines: %v", MachinesFile, err)
+	}
+}
