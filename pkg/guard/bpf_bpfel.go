@@ -18,6 +18,8 @@ type bpfActivity struct {
 	SentUntil       uint64
 	BroadcastUntil  uint64
 	LinkUntil       uint64
+	LinkLocal       uint64
+	LinkLocalFrom   uint64
 	DhcpUntil       [2]uint32
 	DhcpTransaction [2]uint32
 	Memberships     int32
@@ -75,6 +77,8 @@ type bpfEndpoint struct {
 	Rate          uint64
 	Addresses     [4]bpfAddress
 	EtherTypes    [8]uint16
+	DhcpServer    uint32
+	_             [4]byte
 }
 
 type bpfFlag uint32
@@ -95,6 +99,8 @@ const (
 	bpfFlagHOST_ACCESS    bpfFlag = 4096
 	bpfFlagHAS_QDISC      bpfFlag = 8192
 	bpfFlagSEEDING        bpfFlag = 16384
+	bpfFlagMACHINE        bpfFlag = 131072
+	bpfFlagMIGRATING      bpfFlag = 262144
 	bpfFlagADDS_MAC       bpfFlag = 32768
 	bpfFlagNO_CARRIER     bpfFlag = 65536
 	bpfFlagPOLICIES       bpfFlag = 3
@@ -149,12 +155,12 @@ type bpfFlowState struct {
 	Translated   bool
 	Undecided    bool
 	Direction    uint8
+	Adopted      bool
 	Answered     bool
 	InFlight     bool
 	Reset        bool
 	MaybeReset   bool
 	Fin          [2]bool
-	_            [1]byte
 }
 
 type bpfHandshake struct {
@@ -210,6 +216,20 @@ type bpfParent struct {
 	Members         [4096]uint32
 }
 
+type bpfPassive struct {
+	_       structs.HostLayout
+	State   bpfPassiveState
+	_       [4]byte
+	Drained uint64
+}
+
+type bpfPassiveState uint32
+
+const (
+	bpfPassiveStateSTANDBY bpfPassiveState = 1
+	bpfPassiveStateYIELDED bpfPassiveState = 2
+)
+
 type bpfPeerKey struct {
 	_        structs.HostLayout
 	Index    uint32
@@ -257,7 +277,10 @@ const (
 	bpfReasonSPOOFED_ADDRESS     bpfReason = 17
 	bpfReasonSPOOFED_MAC         bpfReason = 18
 	bpfReasonBACKLOG             bpfReason = 19
-	bpfReasonREASONS             bpfReason = 20
+	bpfReasonPASSIVE             bpfReason = 20
+	bpfReasonPOD_OF_MACHINE      bpfReason = 21
+	bpfReasonTENTATIVE           bpfReason = 22
+	bpfReasonREASONS             bpfReason = 23
 )
 
 type bpfRuleKey struct {
@@ -308,6 +331,7 @@ const (
 	bpfMapLearnedSources = "learned_sources"
 	bpfMapMemberships    = "memberships"
 	bpfMapParents        = "parents"
+	bpfMapPassivePorts   = "passive_ports"
 	bpfMapPeers          = "peers"
 	bpfMapRules          = "rules"
 	bpfMapSenders        = "senders"
@@ -398,6 +422,7 @@ type bpfMapSpecs struct {
 	LearnedSources *ebpf.MapSpec `ebpf:"learned_sources"`
 	Memberships    *ebpf.MapSpec `ebpf:"memberships"`
 	Parents        *ebpf.MapSpec `ebpf:"parents"`
+	PassivePorts   *ebpf.MapSpec `ebpf:"passive_ports"`
 	Peers          *ebpf.MapSpec `ebpf:"peers"`
 	Rules          *ebpf.MapSpec `ebpf:"rules"`
 	Senders        *ebpf.MapSpec `ebpf:"senders"`
@@ -452,6 +477,7 @@ type bpfMaps struct {
 	LearnedSources *ebpf.Map `ebpf:"learned_sources"`
 	Memberships    *ebpf.Map `ebpf:"memberships"`
 	Parents        *ebpf.Map `ebpf:"parents"`
+	PassivePorts   *ebpf.Map `ebpf:"passive_ports"`
 	Peers          *ebpf.Map `ebpf:"peers"`
 	Rules          *ebpf.Map `ebpf:"rules"`
 	Senders        *ebpf.Map `ebpf:"senders"`
@@ -477,6 +503,7 @@ func (m *bpfMaps) Close() error {
 		m.LearnedSources,
 		m.Memberships,
 		m.Parents,
+		m.PassivePorts,
 		m.Peers,
 		m.Rules,
 		m.Senders,

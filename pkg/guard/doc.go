@@ -8,4 +8,4 @@
 // needed. The first one of another version replaces them for all containers, which keep their entries and flows.
 package guard
 
-//go:generate go tool bpf2go -cc clang-14 -target bpfel -type address -type flag -type reason -type port -type host_prefix -type counter -type network -type verdict -type direction -type flow_class -type flow_state -type saved_flow bpf bpf/guard.c -- -Wall -Werror -mcpu=v3 -I/usr/include/x86_64-linux-gnu -I/usr/include/aarch64-linux-gnu
+//go:generate go tool bpf2go -cc clang-14 -target bpfel -type address -type flag -type reason -type port -type host_prefix -type counter -type network -type verdict -type direction -type flow_class -type flow_state -type saved_flow -type passive_state bpf bpf/guard.c -- -Wall -Werror -mcpu=v3 -I/usr/include/x86_64-linux-gnu -I/usr/include/aarch64-linux-gnu

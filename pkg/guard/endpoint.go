@@ -7,6 +7,8 @@ import (
 	"net/netip"
 	"slices"
 
+	"github.com/cilium/ebpf"
+
 	"github.com/underlay-cni/underlay/pkg/rtnl"
 )
 
@@ -41,6 +43,8 @@ type Endpoint struct {
 	EtherTypes []uint16
 	// DHCPClient: its addresses may be from a DHCP server behind a router.
 	DHCPClient bool
+	// DHCPServer has leased it its IPv4 address. Requests to that server need no rule of a policy.
+	DHCPServer netip.Addr
 	// HostAccess: it may send to any address through the host, not only to the subnets that the host has on the parent.
 	HostAccess bool
 	// Rate limits what the container sends, in bytes per second; 0: no limit.
@@ -49,6 +53,12 @@ type Endpoint struct {
 	AwaitPolicy bool
 	// HasQdisc: the host end has a qdisc that limits what the container receives.
 	HasQdisc bool
+	// Machine: it is the port of a virtual machine, which needs a Parent and its own MAC. The port sends the RARP of the hypervisor,
+	// adopts TCP connections that have begun on another host, and may have a random link-local address. See bpf/machine.h.
+	Machine bool
+	// Standby: the port of the machine begins passive, as the target of a live migration. It sends and gets nothing, and for this host
+	// the machine is one of the network, until the machine's RARP or SetActive.
+	Standby bool
 }
 
 // MACRange has the MACs whose first Bits bits are those of MAC.
@@ -58,11 +68,14 @@ type MACRange struct {
 }
 
 // Set writes the entries of an endpoint, and then attaches the programs. The container is connected
-// when its link goes up. Set can be repeated. It keeps the endpoint's policy. The error wraps
+// when its link goes up. Set can be repeated. It keeps the endpoint's policy, and the state of the port of a machine. The error wraps
 // rtnl.ErrMACInUse if another link on the parent has the MAC, also one without guard. Then Set may have written a part of the entries.
 func (g *Guard) Set(h *rtnl.Handle, e Endpoint) error {
 	var w writer
 	onParent := e.Parent.Index != 0
+	if e.Machine && (!onParent || e.ReplacesMAC) {
+		return errors.New("guard: a virtual machine needs its own MAC on a parent; use macvlan")
+	}
 	if onParent {
 		w.do(func() error { return g.ensureParent(h, e.Parent, e.ReplacesMAC) })
 		w.do(func() error { return g.checkMAC(h, e) })
@@ -116,6 +129,7 @@ func (e Endpoint) flags() (flags bpfFlag) {
 		bpfFlagDHCP_CLIENT:  e.DHCPClient,
 		bpfFlagHOST_ACCESS:  e.HostAccess,
 		bpfFlagHAS_QDISC:    e.HasQdisc,
+		bpfFlagMACHINE:      e.Machine,
 		// Before join adds the MAC, so that Delete knows of it if this process is killed.
 		bpfFlagADDS_MAC: e.Parent.Index != 0 && !e.ReplacesMAC,
 	} {
@@ -129,7 +143,8 @@ func (e Endpoint) flags() (flags bpfFlag) {
 // writeEntries writes what says with which addresses an endpoint may send, and returns its entry.
 func (g *Guard) writeEntries(w *writer, e Endpoint) bpfEndpoint {
 	index := uint32(e.Index)
-	entry := bpfEndpoint{Parent: uint32(e.Parent.Index), Flags: e.flags(), Mac: mac6(e.MAC), ParentMac: mac6(e.Parent.MAC), Rate: e.Rate}
+	entry := bpfEndpoint{Parent: uint32(e.Parent.Index), Flags: e.flags(), Mac: mac6(e.MAC), ParentMac: mac6(e.Parent.MAC), Rate: e.Rate,
+		DhcpServer: toIPv4(e.DHCPServer)}
 	if e.Bridge.Index != 0 {
 		entry.Bridge, entry.ParentMac = uint32(e.Bridge.Index), mac6(e.Bridge.MAC)
 	}
@@ -145,15 +160,20 @@ func (g *Guard) writeEntries(w *writer, e Endpoint) bpfEndpoint {
 	for i, t := range e.EtherTypes {
 		entry.EtherTypes[i] = swap(t)
 	}
+	var wasMachine bool
 	w.do(func() error {
 		old, exists, err := lookup[bpfEndpoint](g.maps.Endpoints, index)
-		const ofAgent = bpfFlagPOLICIES | bpfFlagAWAITS_POLICY | bpfFlagSEEDING | bpfFlagNO_CARRIER
+		const ofAgent = bpfFlagPOLICIES | bpfFlagAWAITS_POLICY | bpfFlagSEEDING | bpfFlagNO_CARRIER | bpfFlagMIGRATING
 		entry.Network, entry.Policy, entry.Flags = old.Network, old.Policy, entry.Flags|old.Flags&ofAgent
 		if !exists && e.AwaitPolicy {
 			entry.Flags |= bpfFlagPOLICIES | bpfFlagAWAITS_POLICY
 		}
+		wasMachine = old.Flags&bpfFlagMACHINE != 0
 		return err
 	})
+	if e.Machine && !wasMachine {
+		g.beginPort(w, index, e.Standby) // before the entry, so that a standby is never active
+	}
 	w.put(g.maps.Endpoints, index, &entry) // first, so that Delete finds what a Set that was interrupted has written
 	g.addCounters(w, index)
 	for _, r := range e.AllowedMACs {
@@ -166,6 +186,16 @@ func (g *Guard) writeEntries(w *writer, e Endpoint) bpfEndpoint {
 	}
 	g.publishAddresses(w, index, entry, allowed)
 	return entry
+}
+
+// SetDHCPServer changes Endpoint.DHCPServer. The error wraps ErrNoEndpoint if the endpoint is gone.
+func (g *Guard) SetDHCPServer(index int, server netip.Addr) error {
+	e, err := g.endpoint(index)
+	if err != nil {
+		return err
+	}
+	e.DhcpServer = toIPv4(server)
+	return put(g.maps.Endpoints, uint32(index), &e, ebpf.UpdateExist)
 }
 
 // addCounters adds the entries that the programs write for an endpoint.
@@ -252,10 +282,12 @@ func separate(prefixes []netip.Prefix) (out []netip.Prefix) {
 func (g *Guard) Delete(h *rtnl.Handle, index int) error {
 	key := uint32(index)
 	entry, ok, err := lookup[bpfEndpoint](g.maps.Endpoints, key)
-	if !ok && err == nil {
-		return nil
-	}
 	w := writer{err}
+	if !ok { // an interrupted Set or Delete may have left these
+		w.delete(g.maps.Activities, key)
+		w.delete(g.maps.PassivePorts, key)
+		return w.err
+	}
 	if entry.Parent != 0 {
 		g.leave(&w, h, key, entry)
 	}
@@ -270,7 +302,8 @@ func (g *Guard) Delete(h *rtnl.Handle, index int) error {
 	w.delete(g.maps.Activities, key) // without it, the container joins no more groups
 	deleteWhere(&w, g.maps.Memberships, func(k bpfMembership) bool { return k.Index == key })
 	w.delete(g.maps.FlowCounts, key)
-	w.delete(g.maps.Endpoints, key) // last, so that a Delete that was interrupted can be repeated
+	w.delete(g.maps.Endpoints, key) // after the entries that it names, so that a Delete that was interrupted can be repeated
+	w.delete(g.maps.PassivePorts, key)
 	w.do(g.recheckFlows)
 	if w.err != nil {
 		return fmt.Errorf("guard: delete endpoint: %w", w.err)

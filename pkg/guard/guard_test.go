@@ -127,6 +127,7 @@ func sizes(t *testing.T, g *Guard) map[string]int {
 	for name, m := range map[string]*ebpf.Map{
 		"endpoints": m.Endpoints, "fdb": m.Fdb, "addresses": m.Addresses, "parents": m.Parents, "activities": m.Activities, "prefixes": m.SourcePrefixes,
 		"macs": m.SourceMacs, "rules": m.Rules, "identities": m.Identities, "memberships": m.Memberships, "counts": m.FlowCounts,
+		"passive": m.PassivePorts,
 	} {
 		must(t, scan(m, func(keys, _ []byte) error {
 			all[name] += len(keys) / int(m.KeySize())

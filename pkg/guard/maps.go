@@ -16,6 +16,14 @@ import (
 
 func toAddress(a netip.Addr) bpfAddress { return bpfAddress{Bytes: a.As16()} }
 
+// toIPv4 returns an address in the byte order of the network; 0 if it is none of IPv4.
+func toIPv4(a netip.Addr) uint32 {
+	if !a.Is4() {
+		return 0
+	}
+	return binary.NativeEndian.Uint32(a.AsSlice())
+}
+
 func (a bpfAddress) addr() netip.Addr { return netip.AddrFrom16(a.Bytes).Unmap() }
 
 // mappedBits returns the length of a prefix among the addresses of the maps, where those of IPv4 are mapped to IPv6.

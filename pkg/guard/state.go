@@ -23,6 +23,8 @@ type State struct {
 	AllowedMACs []MACRange
 	EtherTypes  []uint16
 	HostAccess  bool
+	// Machine: it is the port of a virtual machine. Passive: the machine runs on another host. Migrating is as SetMigrating has set it.
+	Machine, Passive, Migrating bool
 	// Groups are the multicast groups that it has joined. AllGroups: it gets the others, too.
 	Groups    []netip.Addr
 	AllGroups bool
@@ -58,7 +60,9 @@ func (g *Guard) State(index int) (s State, ok bool, err error) {
 			s.EtherTypes = append(s.EtherTypes, swap(t))
 		}
 	}
-	var errs [6]error
+	var errs [7]error
+	s.Machine, s.Migrating = e.Flags&bpfFlagMACHINE != 0, e.Flags&bpfFlagMIGRATING != 0
+	_, s.Passive, errs[6] = lookup[bpfPassive](g.maps.PassivePorts, key)
 	s.AllowedMACs, errs[5] = g.allowedMACs(key)
 	for reason := range bpfReasonREASONS {
 		if n, ok, _ := lookup[uint64](g.maps.Drops, bpfDropKey{Index: key, Reason: reason}); ok {

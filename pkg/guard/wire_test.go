@@ -90,7 +90,7 @@ func TestWireWithoutCheck(t *testing.T) {
 		{"sender of ARP", "plain", "may_use(endpoint, index, &packet->source, true) ?", "true ?"},
 		{"target of an advertisement", "plain", "|| !may_send_as(endpoint, index, packet, &target, true)", ""},
 		{"IPv4-mapped addresses", "plain", " && !is_ipv4(to);", ";"},
-		{"VLAN tag", "plain", "skb->vlan_present || !passes", "!passes"},
+		{"VLAN tag", "plain", "skb->vlan_present || !(packet", "!(packet"},
 	} {
 		t.Run(tt.check, func(t *testing.T) {
 			usePrograms(t, [2]string{tt.text, tt.replacement})

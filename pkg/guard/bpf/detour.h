@@ -6,6 +6,8 @@
 //	a container is the client   the host forwards to the network, with the container's address. Answers from the network take the detour.
 //	a container is the server   the host forwards to the container. Answers of the container take the detour.
 //
+// A virtual machine that is the server may come or go during the connection, so a container that is its client always has the detour.
+//
 // The peer's host needs nothing. The conntrack of the host could tell the same, but keeps a connection for minutes after its end,
 // and would take a direct one with the same ports for it. Here, the first packet of a direct connection ends the detour.
 

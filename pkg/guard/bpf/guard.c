@@ -5,7 +5,7 @@
 // network, or to the host. from_network and from_host run at the parent, and deliver what the network and the host send. If the
 // host routes to the container, the host forwards the packets itself, and to_container checks what the container receives.
 //
-// This file and detour.h deliver. sender.h, policy.h, hook.h and rate.h decide.
+// This file and detour.h deliver. sender.h, policy.h, hook.h, machine.h and rate.h decide.
 //
 // Functions that are not inlined keep the stack small, of which a chain of calls has 512 bytes. The verifier checks each by
 // itself, with any arguments, so they check their pointers. Before Linux 6.2, such an argument cannot be the key of a map, so
@@ -14,6 +14,7 @@
 #include "detour.h"
 #include "group.h"
 #include "hook.h"
+#include "machine.h"
 #include "policy.h"
 #include "rate.h"
 #include "sender.h"
@@ -34,8 +35,8 @@ static __always_inline bool bridges(const struct endpoint *endpoint)
 	return !(endpoint->flags & (PRIVATE | VEPA));
 }
 
-// find_mac returns the index of the container that has a MAC on the parent, or an enum port.
-__noinline __u32 find_mac(__u32 parent, const struct mac *mac)
+// find_port returns the index of the container that has a MAC on the parent, or an enum port.
+__noinline __u32 find_port(__u32 parent, const struct mac *mac)
 {
 	struct mac_key key;
 	if (!mac)
@@ -51,6 +52,13 @@ __noinline __u32 find_mac(__u32 parent, const struct mac *mac)
 static __always_inline bool is_container(__u32 port)
 {
 	return port != NETWORK && port < SIBLING;
+}
+
+// find_mac is find_port, but a virtual machine whose port is passive is on the network.
+static __always_inline __u32 find_mac(__u32 parent, const struct mac *mac)
+{
+	__u32 port = find_port(parent, mac);
+	return is_container(port) && is_passive(port) ? NETWORK : port;
 }
 
 // learn_mac records where a MAC is that fdb does not have.
@@ -75,7 +83,7 @@ __noinline __u32 owner_of(struct __sk_buff *skb, __u32 parent, const struct addr
 		return 0;
 	struct address_key key = {parent, *address};
 	__u32 *index = bpf_map_lookup_elem(&addresses, &key);
-	return index && is_attached(skb, *index) ? *index : 0;
+	return index && is_attached(skb, *index) && !is_passive(*index) ? *index : 0;
 }
 
 // find_address is owner_of, but returns ALL if any container may have the address. learned: it returns the last one that has
@@ -210,6 +218,11 @@ __noinline int copy_to(struct __sk_buff *skb, __u32 index, const struct packet *
 	struct endpoint *to = bpf_map_lookup_elem(&endpoints, &index);
 	if (!to || !packet || !from || index == from->sender || (from->bridged && !bridges(to)))
 		return 0;
+	if (to->flags & MACHINE) {
+		if (is_standby(index))
+			return 0;
+		hear_claim(skb, index, packet);
+	}
 	// Switches send frames of other protocols all the time. They are not worth counting.
 	if (!passes_ether_type(to, packet, INGRESS_POLICY) || !(from->asks || wants(to, index, packet)))
 		return 0;
@@ -310,7 +323,7 @@ static __always_inline int broadcast_from_container(struct __sk_buff *skb, const
 	if (is_report(packet))
 		snoop(skb, index, packet);
 	bool limited = !is_for_members(packet) || is_neighbour_discovery(packet); // switches flood solicited-node groups
-	if (limited && !is_within_broadcast_rate(skb, index, packet))
+	if (limited && !packet->unlimited && !is_within_broadcast_rate(skb, index, packet))
 		return drop(index, BROADCAST_RATE);
 	bool for_host = is_for_host(endpoint, packet);
 	skb->mark = for_host ? TO_HOST : TO_SIBLINGS;
@@ -371,7 +384,8 @@ static __always_inline __u32 port_of(struct __sk_buff *skb, const struct endpoin
 	__u32 port = find_mac(endpoint->parent, &packet->ethernet.destination);
 	bool to_host = port == HOST || port == SHARED_MAC;
 	packet->via_host = to_host && is_for_host(endpoint, packet);
-	if (takes_detour(skb, endpoint, index, packet, true))
+	struct endpoint *client = endpoint->flags & MACHINE && is_container(port) ? bpf_map_lookup_elem(&endpoints, &port) : 0;
+	if (takes_detour(skb, endpoint, index, packet, true) || (client && takes_detour(skb, client, port, packet, false)))
 		packet->via_host = to_host = true;
 	return to_host ? HOST : port;
 }
@@ -409,6 +423,11 @@ SEC("tc") int from_container(struct __sk_buff *skb)
 	if (!endpoint || !load(skb, 0, &packet.ethernet, ETH_HLEN))
 		return drop(index, UNKNOWN_SENDER);
 	enum reason reason = parse(skb, &packet);
+	if (reason == PASS && endpoint->flags & MACHINE) {
+		reason = check_port(skb, endpoint, index, &packet);
+		if (reason == PASS && is_ipv6(&packet) && equal_macs(&packet.ethernet.source, endpoint->mac))
+			reason = claim_link_local(skb, endpoint, index, &packet);
+	}
 	if (reason == PASS)
 		reason = check_sender(skb, endpoint, index, &packet);
 	if (reason != PASS)
@@ -422,7 +441,7 @@ SEC("tc") int from_container(struct __sk_buff *skb)
 	bool undecided = reason == POLICY && packet.via_host;
 	if (undecided)
 		reason = leave_to_hook(skb, endpoint, index, &packet);
-	if (reason == PASS && endpoint->rate && !is_within_rate(skb, endpoint->rate, index, &packet))
+	if (reason == PASS && endpoint->rate && !packet.unlimited && !is_within_rate(skb, endpoint->rate, index, &packet))
 		reason = RATE;
 	if (reason != PASS)
 		return drop(index, reason);
@@ -497,9 +516,12 @@ SEC("tc") int from_network(struct __sk_buff *skb)
 	skb->tc_index = 0; // an ipvlan link without guard can send with the tag of a container
 	if (has_vlan(skb) || !load(skb, 0, &packet.ethernet, ETH_HLEN))
 		return TC_ACT_UNSPEC;
-	__u32 target = is_broadcast(&packet) ? ALL : find_mac(parent, &packet.ethernet.destination);
+	__u32 target = is_broadcast(&packet) ? ALL : find_port(parent, &packet.ethernet.destination);
 	if (target == NETWORK || target == SIBLING || target == HOST)
 		return TC_ACT_UNSPEC;
+	__u32 yielded = is_rarp(&packet) ? yield(skb, parent, &packet) : 0;
+	if (yielded)
+		return bpf_redirect(yielded, 0);
 	__u32 sender = sender_of(parent, &packet);
 	if (sender == ALL)
 		return drop(parent, SPOOFED_MAC);
@@ -510,6 +532,8 @@ SEC("tc") int from_network(struct __sk_buff *skb)
 		note_advertisement(skb, parent, &packet);
 	else if (is_arp(&packet) || is_icmpv6(&packet, NEIGHBOUR_ADVERTISEMENT))
 		note_claim(skb, parent, &packet);
+	else if (is_icmpv6(&packet, ROUTER_ADVERTISEMENT))
+		note_peer(parent, ROUTER, &packet.source, CLAIMED_FOR);
 	bool shared = target == SHARED_MAC;
 	if (shared && !(target = container_behind_host(skb, parent, &packet)))
 		return TC_ACT_UNSPEC;
@@ -522,7 +546,7 @@ SEC("tc") int from_network(struct __sk_buff *skb)
 		return TC_ACT_UNSPEC;
 	}
 	struct endpoint *to = bpf_map_lookup_elem(&endpoints, &target);
-	if (!to)
+	if (!to || (to->flags & MACHINE && is_standby(target)))
 		return TC_ACT_SHOT;
 	if (owner && !may_hear(to, target, &packet, owner))
 		return drop(target, SPOOFED_ADDRESS);
@@ -618,7 +642,10 @@ SEC("tc") int from_host(struct __sk_buff *skb)
 			direction = NODE;
 		if (!may_receive_from_host(skb, to, target, &packet, direction))
 			return TC_ACT_SHOT;
-		return from_sibling || note_detour(skb, target, &packet, direction) ? bpf_redirect(target, 0) : drop(target, FLOW_TABLE_FULL);
+		__u32 client = to->flags & MACHINE && direction != NODE ? owner_of(skb, parent, &packet.source) : 0;
+		if (!from_sibling && !note_detour(skb, client ?: target, &packet, client ? EGRESS : direction))
+			return drop(client ?: target, FLOW_TABLE_FULL);
+		return bpf_redirect(target, 0);
 	}
 	if (reason != PASS)
 		return TC_ACT_UNSPEC;

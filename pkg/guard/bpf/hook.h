@@ -124,7 +124,7 @@ __noinline __u32 sender_at(__u32 interface, const struct address *source, __u32 
 		return *index;
 	key = (struct address_key){interface, *source}; // a router may have returned the packet
 	index = bpf_map_lookup_elem(&addresses, &key);
-	return index ? *index : 0;
+	return index && !is_passive(*index) ? *index : 0;
 }
 
 // may_reach is may_begin for the destination of a packet in netfilter. direction is EGRESS, and may have SOME_RULE.
@@ -209,6 +209,8 @@ SEC("netfilter") int after_nat(struct bpf_nf_ctx *ctx)
 	if (packet.fragment == LATER) // the host has no conntrack, which would have put the packet together
 		passes = peer_until(index, FRAGMENTS, &packet.destination) > bpf_ktime_get_ns() / SECOND || // netfilter has no coarse clock
 			 may_reach(endpoint, &packet, EGRESS | SOME_RULE);
+	else if (!c.translated && is_to_lessor(endpoint, &packet))
+		passes = true;
 	else if (has_ports(&packet))
 		passes = admits(endpoint, index, &packet, &c, tracked && !c.is_reply && ctx->state->hook == NF_INPUT);
 	else if (is_icmp_error(&packet))

@@ -72,6 +72,8 @@ enum flag {
 	HOST_ACCESS = 1 << 12, // may send to any address through the host
 	HAS_QDISC = 1 << 13,   // the host end has a qdisc that limits what the container receives
 	SEEDING = 1 << 14,     // the container has got its first policy, which applies when its older connections are flows
+	MACHINE = 1 << 17,     // the port of a virtual machine; see machine.h
+	MIGRATING = 1 << 18,   // which has a standby port on another host
 
 	// Only Go reads these.
 	ADDS_MAC = 1 << 15,   // the filter of the parent's NIC may have the MAC for this endpoint
@@ -92,6 +94,7 @@ struct endpoint {
 	__u64 rate; // bytes per second that the container may send; 0: no limit
 	struct address addresses[OWN_ADDRESSES];
 	__be16 ether_types[ETHER_TYPES]; // that pass besides ARP and IP
+	__be32 dhcp_server; // of its lease
 };
 MAP(endpoints, BPF_MAP_TYPE_HASH, __u32, struct endpoint, MAX_ENDPOINTS, 0);
 
@@ -100,12 +103,34 @@ struct activity {
 	// When what was sent so far will have passed at the permitted rate, in nanoseconds: all bytes, broadcasts, and the
 	// broadcasts of ARP, neighbour discovery, IGMP and MLD.
 	__u64 sent_until, broadcast_until, link_until;
+	// The last half of the random link-local address of a machine, and from when it may use it, in nanoseconds.
+	__u64 link_local, link_local_from;
 	__u32 dhcp_until[2], dhcp_transaction[2]; // of the last request, for IPv4 and IPv6
 	__s32 memberships;
 	bool has_sources; // a membership has named a source
-	bool all_groups;  // a membership could not be recorded
+	bool all_groups;  // a membership could not be recorded, or is from before a migration
 };
 MAP(activities, BPF_MAP_TYPE_HASH, __u32, struct activity, MAX_ENDPOINTS, 0);
+
+// passive_ports has the ports of virtual machines that run on another host; see machine.h. Go and the programs both write it, so they
+// only add, replace and delete whole entries.
+enum passive_state { STANDBY = 1, YIELDED };
+struct passive {
+	enum passive_state state;
+	__u64 drained; // when the frames have left the port that were queued as it yielded, in nanoseconds
+};
+MAP(passive_ports, BPF_MAP_TYPE_HASH, __u32, struct passive, MAX_ENDPOINTS, 0);
+
+static __always_inline bool is_passive(__u32 index)
+{
+	return bpf_map_lookup_elem(&passive_ports, &index);
+}
+
+static __always_inline bool is_standby(__u32 index)
+{
+	struct passive *passive = bpf_map_lookup_elem(&passive_ports, &index);
+	return passive && passive->state == STANDBY;
+}
 
 struct address_key {
 	__u32 scope; // a parent; 0 for containers that the host routes to, which are also in the scope of their bridge
@@ -252,6 +277,7 @@ struct flow_state {
 	bool translated;
 	bool undecided; // the policies allow it only with another destination, and the host has not given it one
 	__u8 direction; // of the first packet
+	bool adopted;   // the first packet was on another host, so direction is one in which the policies allow the flow
 	bool answered;
 	bool in_flight; // the peer has not acknowledged all that the container has sent
 	bool reset;
@@ -292,6 +318,7 @@ enum relation {
 	// any address outside its subnets, which the router may translate. The second has the address ::. The upper 24 bits of the
 	// relation have the protocol and the source port.
 	ROUTED,
+	ROUTER, // the address has sent a router advertisement. The index is that of the parent
 };
 struct peer_key {
 	__u32 index;
@@ -360,6 +387,9 @@ enum reason { // drop.go explains them
 	SPOOFED_ADDRESS,
 	SPOOFED_MAC,
 	BACKLOG,
+	PASSIVE,
+	POD_OF_MACHINE,
+	TENTATIVE,
 	REASONS,
 };
 

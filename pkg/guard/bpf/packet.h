@@ -113,11 +113,18 @@ struct packet {
 	__u8 fragment; // a LATER one has neither ports nor a type
 	__u8 hop_limit;
 	bool via_host; // the IP stack of the host gets it next, or has sent it
+	bool announces; // it is the RARP of a virtual machine on its port
+	bool unlimited; // no limit of a rate may drop it
 };
 
 static __always_inline bool is_arp(const struct packet *packet)
 {
 	return packet->ethernet.type == bpf_htons(ETH_P_ARP);
+}
+
+static __always_inline bool is_rarp(const struct packet *packet)
+{
+	return packet->ethernet.type == bpf_htons(ETH_P_RARP);
 }
 
 static __always_inline bool is_ipv6(const struct packet *packet)
@@ -141,6 +148,7 @@ struct arp {
 	__u16 target[2];
 };
 #define ARP_REQUEST 1
+#define RARP_REQUEST 3
 
 struct ipv4_header {
 	__u8 version_length, tos;

@@ -1,5 +1,5 @@
 // Network policies. A rule decides on the first packet of a flow. Later packets, in both directions, pass as long as a rule
-// would allow the first. A packet that belongs to no flow is the first of one.
+// would allow the first. A packet that belongs to no flow is the first of one, except in adopt.
 
 #pragma once
 
@@ -101,8 +101,16 @@ __noinline bool is_link_protocol(const struct endpoint *endpoint, __u32 index, c
 	return packet->end <= options_of(packet) + 4 * sizeof(struct neighbour_option);
 }
 
-// is_dhcp reports whether the packet is a DHCP request to all servers on the link, or a reply to the last one. No rule has to
-// allow these. Replies come from an address to which no request went, so they belong to no flow.
+// is_to_lessor reports whether the packet is a DHCP request to the server that has leased the container its address. A broadcast
+// reaches that server, too.
+static __always_inline bool is_to_lessor(const struct endpoint *endpoint, const struct packet *packet)
+{
+	return packet->protocol == IPPROTO_UDP && packet->source_port == bpf_htons(DHCP_CLIENT_PORT) && packet->destination_port == bpf_htons(DHCP_SERVER_PORT) &&
+	       endpoint->dhcp_server && is_ipv4(&packet->destination) && packet->destination.words[3] == endpoint->dhcp_server;
+}
+
+// is_dhcp reports whether the packet is a DHCP request to all servers on the link or to the lessor, or a reply to the last one. No
+// rule has to allow these. Replies come from an address to which no request went, so they belong to no flow.
 __noinline bool is_dhcp(struct __sk_buff *skb, const struct endpoint *endpoint, __u32 index, const struct packet *packet, bool egress)
 {
 	if (!endpoint || !packet || packet->protocol != IPPROTO_UDP || packet->fragment)
@@ -122,11 +130,11 @@ __noinline bool is_dhcp(struct __sk_buff *skb, const struct endpoint *endpoint, 
 	__u32 transaction = ipv6 ? words[0] & bpf_htonl(0xffffff) : words[1];
 	bool to_all = ipv6 ? is_group(&packet->destination, 0, 0x10002) : packet->destination.words[3] == ~0U;
 	if (egress) {
-		if (to_all) {
-			activity->dhcp_until[ipv6] = seconds() + 30;
-			activity->dhcp_transaction[ipv6] = transaction;
-		}
-		return to_all;
+		if (!to_all && !is_to_lessor(endpoint, packet))
+			return false;
+		activity->dhcp_until[ipv6] = seconds() + 30;
+		activity->dhcp_transaction[ipv6] = transaction;
+		return true;
 	}
 	// A server behind a relay answers a client that has an address itself (RFC 2131, section 4.1).
 	bool near = place_of(endpoint, &packet->source) == ON_LINK || (!ipv6 && (to_all || endpoint->flags & DHCP_CLIENT));
@@ -205,8 +213,9 @@ __noinline bool answers_group(const struct endpoint *endpoint, const struct flow
 	return bpf_map_lookup_elem(&flows, &group) && place_of(endpoint, &key->remote) == ON_LINK;
 }
 
-// Added to EGRESS for begin_flow; see flow_state.
+// Added to the direction for begin_flow; see flow_state.
 #define UNDECIDED 8
+#define ADOPTED 16
 
 // begin_flow adds the flow of its first packet.
 __noinline enum reason begin_flow(struct __sk_buff *skb, const struct flow_key *key, const struct packet *packet, __u32 direction, __u32 revision)
@@ -214,7 +223,8 @@ __noinline enum reason begin_flow(struct __sk_buff *skb, const struct flow_key *
 	if (!key || !packet)
 		return MALFORMED;
 	struct flow_state state = {.began = seconds(), .seen = seconds(), .revision = revision, .undecided = direction & UNDECIDED};
-	state.direction = direction &= ~UNDECIDED;
+	state.adopted = direction & ADOPTED;
+	state.direction = direction &= ~(UNDECIDED | ADOPTED);
 	if (packet->protocol == IPPROTO_TCP)
 		follow_tcp(skb, &state, packet, EGRESS); // the others begin as handshakes
 	return has_room(key, direction) && insert_flow(key, &state) ? PASS : FLOW_TABLE_FULL;
@@ -279,7 +289,7 @@ __noinline enum reason follow_handshake(struct __sk_buff *skb, const struct flow
 // continues decides on a packet of a flow or handshake that began in the direction *began. The policies decide again if they have
 // changed since *checked, or if the packet begins anew. state is NULL for a handshake.
 static __always_inline bool continues(struct __sk_buff *skb, const struct endpoint *endpoint, const struct flow_key *key,
-				      const struct flow_state *state, const struct packet *packet, __u32 direction, __u8 *began, __u32 *checked)
+				      struct flow_state *state, const struct packet *packet, __u32 direction, __u8 *began, __u32 *checked)
 {
 	__u32 revision = counter(REVISION), flow = *began;
 	// Others can send with the address and the port of the node, or get them by masquerade. A connection that the node is
@@ -288,8 +298,14 @@ static __always_inline bool continues(struct __sk_buff *skb, const struct endpoi
 		flow = direction;
 	else if (*checked == revision)
 		return true;
-	if (!may_begin(skb, endpoint, key, state, flow))
-		return false; // the flow stays: it has the direction, which later packets do not show
+	bool guessed = state && state->adopted && !state->translated && !(packet->type & TCP_SYN);
+	if (!may_begin(skb, endpoint, key, state, flow)) {
+		flow = flow == EGRESS ? INGRESS : EGRESS;
+		if (!guessed || !may_begin(skb, endpoint, key, state, flow))
+			return false; // the flow stays: it has the direction, which later packets do not show
+	}
+	if (state)
+		state->adopted = guessed;
 	*began = flow;
 	*checked = revision;
 	return true;
@@ -305,24 +321,52 @@ __noinline bool is_from_service(struct __sk_buff *skb, const struct packet *pack
 	return !equal_addresses(&c.source, &packet->source) || c.source_port != packet->source_port;
 }
 
+// evades_hook reports whether a container gives a cluster IP to another machine. Another node would translate it, too, and no policy
+// would see the server.
+__noinline bool evades_hook(struct __sk_buff *skb, const struct endpoint *endpoint, const struct flow_key *key, const struct packet *packet)
+{
+	if (!endpoint || !key || !packet)
+		return true;
+	return !packet->via_host && endpoint->flags & HOST_ACCESS && is_isolated(endpoint, EGRESS) && identity_of(skb, CLUSTER_IPS, &key->remote);
+}
+
+// allowed_direction returns INGRESS or EGRESS if the policies allow a flow that begins in that direction; else -1.
+__noinline int allowed_direction(struct __sk_buff *skb, const struct endpoint *endpoint, const struct flow_key *key)
+{
+	if (may_begin(skb, endpoint, key, 0, INGRESS))
+		return INGRESS;
+	return may_begin(skb, endpoint, key, 0, EGRESS) ? EGRESS : -1;
+}
+
+// adopt is check_first for a TCP segment without SYN on the port of a virtual machine. The connection may have begun on another host,
+// and nothing shows in which direction, so one that the policies allow is enough. Anybody can forge a segment to the machine, so only
+// its own add the flow. That has no revision: its next packet is checked again.
+__noinline enum reason adopt(struct __sk_buff *skb, const struct endpoint *endpoint, const struct flow_key *key, const struct packet *packet, bool egress)
+{
+	if (!packet || (egress && evades_hook(skb, endpoint, key, packet)))
+		return POLICY;
+	int direction = allowed_direction(skb, endpoint, key);
+	if (direction < 0)
+		return POLICY;
+	return egress && !(packet->type & TCP_RST) ? begin_flow(skb, key, packet, direction | ADOPTED, 0) : PASS;
+}
+
 // check_first decides on a packet that belongs to no flow or handshake.
 __noinline enum reason check_first(struct __sk_buff *skb, const struct endpoint *endpoint, const struct flow_key *key, const struct packet *packet, __u32 direction)
 {
 	if (!endpoint || !key || !packet)
 		return MALFORMED;
 	bool egress = direction == EGRESS, tcp = packet->protocol == IPPROTO_TCP;
-	bool to_group = !tcp && is_to_group(endpoint, packet);
 	if (endpoint->flags & SEEDING && !(tcp && is_request(packet)))
 		return PASS; // it does not show the direction
-	// Another node would translate it, too, and no policy would see the server.
-	if (egress && !packet->via_host && endpoint->flags & HOST_ACCESS && is_isolated(endpoint, EGRESS) && identity_of(skb, CLUSTER_IPS, &key->remote))
+	if (egress && evades_hook(skb, endpoint, key, packet))
 		return POLICY;
 	__u32 revision = counter(REVISION); // before the rules, which may change meanwhile
 	if (!may_begin(skb, endpoint, key, 0, direction)) {
-		bool may_answer = !to_group && (packet->protocol == IPPROTO_UDP || is_echo_reply(packet));
+		bool may_answer = (packet->protocol == IPPROTO_UDP || is_echo_reply(packet)) && !is_to_group(endpoint, packet);
 		return may_answer && answers_group(endpoint, key, egress) ? PASS : POLICY;
 	}
-	if (to_group)
+	if (!tcp && is_to_group(endpoint, packet))
 		return ask_group(key, direction);
 	if (tcp ? packet->type & TCP_RST || (packet->type & TCP_SYN && packet->type & TCP_ACK) : is_echo_reply(packet))
 		return PASS; // nothing answers these
@@ -399,7 +443,8 @@ __noinline enum reason check_policy(struct __sk_buff *skb, const struct endpoint
 		if (continues(skb, endpoint, &key, 0, packet, direction, &handshake->direction, &handshake->revision))
 			reason = follow_handshake(skb, &key, handshake, packet, egress);
 	} else if (!flow) {
-		reason = check_first(skb, endpoint, &key, packet, direction);
+		bool adopts = endpoint->flags & MACHINE && packet->protocol == IPPROTO_TCP && !(packet->type & TCP_SYN) && direction != NODE;
+		reason = adopts ? adopt(skb, endpoint, &key, packet, egress) : check_first(skb, endpoint, &key, packet, direction);
 	} else if (continues(skb, endpoint, &key, &flow->state, packet, direction, &flow->state.direction, &flow->state.revision)) {
 		follow(skb, &key, flow, packet, egress ? EGRESS : INGRESS);
 		reason = PASS;

@@ -41,9 +41,14 @@ static __always_inline bool has_budget(__u64 *until, __u64 cost, __u64 burst)
 	return true;
 }
 
+// queue_time returns in how many nanoseconds the queue on a container's interface drains: it holds 100 ms, or 128 KiB.
+static __always_inline __u64 queue_time(__u64 rate)
+{
+	return SECOND / 10 + (128 << 10) * SECOND / rate;
+}
+
 // is_within_rate reports whether the container may send the packet now. A queue on the container's interface shapes its
-// traffic without loss. This limit is for a container that has removed the queue, so it allows the bursts of the queue:
-// 100 ms, or 128 KiB.
+// traffic without loss. This limit is for a container that has removed the queue, so it allows the bursts of the queue.
 __noinline bool is_within_rate(struct __sk_buff *skb, __u64 rate, __u32 index, const struct packet *packet)
 {
 	__u64 bytes = skb->len;
@@ -52,7 +57,7 @@ __noinline bool is_within_rate(struct __sk_buff *skb, __u64 rate, __u32 index, c
 		bytes += (frames_of(skb, headers) - 1) * headers;
 	}
 	struct activity *activity = bpf_map_lookup_elem(&activities, &index);
-	return rate && activity && has_budget(&activity->sent_until, bytes * SECOND / rate, SECOND / 10 + (128 << 10) * SECOND / rate);
+	return rate && activity && has_budget(&activity->sent_until, bytes * SECOND / rate, queue_time(rate));
 }
 
 // is_within_broadcast_rate limits frames that all stations get. Those by which neighbours and groups are found have a budget
@@ -63,7 +68,7 @@ __noinline bool is_within_broadcast_rate(struct __sk_buff *skb, __u32 index, con
 	if (!activity || !packet)
 		return false;
 	__u64 cost = frames_of(skb, packet->transport + UDP_HEADER) * (SECOND / BROADCASTS_PER_SECOND);
-	bool of_link = is_arp(packet) || is_neighbour_discovery(packet) || is_report(packet);
+	bool of_link = is_arp(packet) || packet->announces || is_neighbour_discovery(packet) || is_report(packet);
 	// One packet can become thousands of frames.
 	return cost <= SECOND && has_budget(of_link ? &activity->link_until : &activity->broadcast_until, cost, SECOND);
 }

@@ -41,10 +41,24 @@ static __always_inline bool is_derived(const struct address *a, const struct mac
 	       a->words[3] == bpf_htonl(0xfeU << 24 | m[3] << 16 | m[4] << 8 | m[5]);
 }
 
+static __always_inline __u64 interface_id(const struct address *a)
+{
+	return (__u64)a->words[2] << 32 | a->words[3];
+}
+
+// has_link_local reports whether the address is the one that claim_link_local has given a virtual machine.
+__noinline bool has_link_local(__u32 index, const struct address *a)
+{
+	struct activity *activity = bpf_map_lookup_elem(&activities, &index);
+	if (!activity || !a || a->words[0] != bpf_htonl(0xfe800000) || a->words[1] || !a->words[2])
+		return false;
+	return *(volatile __u64 *)&activity->link_local == interface_id(a) && bpf_ktime_get_ns() >= activity->link_local_from;
+}
+
 // may_send_as is may_use for a frame whose source MAC was checked. That may be a further one, with its link-local address.
 static __always_inline bool may_send_as(const struct endpoint *endpoint, __u32 index, const struct packet *packet, const struct address *address, bool claims)
 {
-	return may_use(endpoint, index, address, claims) || is_derived(address, &packet->ethernet.source);
+	return may_use(endpoint, index, address, claims) || is_derived(address, &packet->ethernet.source) || has_link_local(index, address);
 }
 
 // Virtual routers (RFC 9568) have the MACs 00:00:5e:00:01:VRID, and 00:00:5e:00:02:VRID for IPv6. A container may be one
@@ -266,7 +280,7 @@ __noinline enum reason check_sender(struct __sk_buff *skb, const struct endpoint
 {
 	if (!endpoint || !packet)
 		return MALFORMED;
-	if (skb->vlan_present || !passes_ether_type(endpoint, packet, EGRESS_POLICY))
+	if (skb->vlan_present || !(packet->announces || passes_ether_type(endpoint, packet, EGRESS_POLICY)))
 		return PROTOCOL;
 	if (!may_use_mac(endpoint, index, &packet->ethernet.source))
 		return SOURCE_MAC;
