@@ -22,7 +22,7 @@ import (
 
 // watchFailovers announces the addresses of containers again when the bond that they are on switches to another port. Otherwise the switch would
 // send to the old port for minutes. The kernel does the same for macvlan, and for ipvlan since Linux 6.14. It does not
-// for guarded containers, whose links are veth pairs.
+// for guarded containers, whose links are veth pairs. It also announces a virtual machine whose link has its carrier again.
 func (t *Task) watchFailovers(ctx context.Context) error {
 	h, err := rtnl.Open()
 	if err != nil {
@@ -30,9 +30,18 @@ func (t *Task) watchFailovers(ctx context.Context) error {
 	}
 	defer h.Close()
 	errs, started := event.ErrorLog{Log: t.Log}, false
+	hasCarrier := make(map[int]bool) // of host ends
 	return h.Watch(ctx, []int{unix.RTNLGRP_LINK}, func(m rtnl.Message) {
-		if l, err := m.Link(); err == nil && l.NotifyPeers {
+		switch l, err := m.Link(); {
+		case err != nil:
+		case l.NotifyPeers:
 			errs.Warn("cannot announce addresses after a failover", t.announceOn(ctx, h, l.Index))
+		case !link.IsHostVethName(l.Name):
+		case m.Type == unix.RTM_DELLINK, !l.Carrier:
+			delete(hasCarrier, l.Index)
+		case !hasCarrier[l.Index]:
+			hasCarrier[l.Index] = true
+			errs.Warn("cannot announce the addresses of a virtual machine", t.announceMachineAt(ctx, h, l))
 		}
 	}, func() {
 		t.failoverMissed.Store(started)
@@ -56,10 +65,10 @@ func (t *Task) announceOn(ctx context.Context, h *rtnl.Handle, index int) error 
 	announcing.SetLimit(64)
 	failed := make([]error, len(all))
 	for i, a := range all {
-		if parent := parentOf(h, a).Index; parent == 0 || index != 0 && parent != index {
+		if parent := parentOf(h, a).Index; parent == 0 || index != 0 && parent != index || t.isPassive(ctx, h, a) {
 			continue
 		}
-		announcing.Go(func() error { failed[i] = announceAttachment(a); return nil })
+		announcing.Go(func() error { failed[i] = t.announce(ctx, h, a); return nil })
 		if !a.Shared.Guard {
 			continue
 		}
@@ -81,23 +90,13 @@ func (t *Task) syncGuard(ctx context.Context, h *rtnl.Handle) error {
 	return g.Sync(h)
 }
 
-// announceAttachment announces the addresses that the link of an attachment has now, if it still exists.
-func announceAttachment(a ipam.AttachmentRecord) error {
-	ns, err := ledger.OpenNetns(a.Netns)
-	if errors.Is(err, netns.ErrGone) {
-		return nil
+// announce announces the addresses that the link of an attachment has now, if it still exists. h is a handle on the host's namespace.
+func (t *Task) announce(ctx context.Context, h *rtnl.Handle, a ipam.AttachmentRecord) error {
+	if !a.Machine.IsZero() {
+		return t.announceMachine(ctx, h, a)
 	}
-	if err != nil {
-		return err
-	}
-	defer ns.Close()
-	err = ns.Do(func() error {
-		h, err := rtnl.Open()
-		if err != nil {
-			return err
-		}
-		defer h.Close()
-		l, err := h.LinkByName(a.Attachment.IfName)
+	return inContainer(a, func(h *rtnl.Handle) error {
+		l, err := ledger.FindLink(h, a.Attachment)
 		if err != nil || !l.Up || l.Kind == "ipvlan" && l.Mode != link.ModeL2 { // those have no neighbours
 			return err
 		}
@@ -112,6 +111,26 @@ func announceAttachment(a ipam.AttachmentRecord) error {
 			return err
 		}
 		return announce.Addresses(l, addrs)
+	})
+}
+
+// inContainer calls f on a thread in the namespace of an attachment. It is no error if the namespace or a link is gone.
+func inContainer(a ipam.AttachmentRecord, f func(*rtnl.Handle) error) error {
+	ns, err := ledger.OpenNetns(a.Netns)
+	if errors.Is(err, netns.ErrGone) {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	defer ns.Close()
+	err = ns.Do(func() error {
+		h, err := rtnl.Open()
+		if err != nil {
+			return err
+		}
+		defer h.Close()
+		return f(h)
 	})
 	if errors.Is(err, rtnl.ErrNotFound) {
 		return nil

@@ -8,6 +8,7 @@
 //     the address of a container in a block of another node.
 //   - It announces the addresses of containers again, half a minute after the ADD and after the failover of a bond. After a failover,
 //     it also has guarded containers report their multicast groups again.
+//   - It does none of this for a virtual machine whose port is passive: the machine runs on another node.
 //
 // Probes are sent from the parents of attachments that were made in the last minute, unless these have no conflict detection. A machine
 // that answers for all addresses, also for one that a container has, does proxy ARP, and does not use them.
@@ -167,7 +168,7 @@ func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (state.Status, err
 	}
 	defer h.Close()
 	t.confirmDuplicates(ctx, h)
-	sources, toProbe, toAnnounce := t.selectAttachments(h, now.Ledger.Attachments)
+	sources, toProbe, toAnnounce := t.selectAttachments(ctx, h, now.Ledger.Attachments)
 	maps.DeleteFunc(t.probed, func(s source, _ probe) bool { return sources[s] == nil })
 	for s, used := range sources {
 		t.probeNext(ctx, s, used)
@@ -178,7 +179,7 @@ func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (state.Status, err
 		}
 	}
 	for _, a := range toAnnounce {
-		t.errs.Warn("cannot announce the addresses of a container", announceAttachment(a), "container", a.Attachment.ContainerID)
+		t.errs.Warn("cannot announce the addresses of a container", t.announce(ctx, h, a), "container", a.Attachment.ContainerID)
 	}
 	if time.Since(t.announcedAll) >= announceAllInterval && t.failoverMissed.Swap(false) {
 		t.announcedAll = time.Now()
@@ -189,7 +190,7 @@ func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (state.Status, err
 
 // selectAttachments returns the pools in use, each with the addresses of one attachment, and the attachments to probe, by their interface, and
 // to announce. The next call does not select the latter two again.
-func (t *Task) selectAttachments(h *rtnl.Handle, all []ipam.AttachmentRecord) (sources map[source][]netip.Addr, toProbe map[string][]ipam.AttachmentRecord, toAnnounce map[ipam.AttachmentID]ipam.AttachmentRecord) {
+func (t *Task) selectAttachments(ctx context.Context, h *rtnl.Handle, all []ipam.AttachmentRecord) (sources map[source][]netip.Addr, toProbe map[string][]ipam.AttachmentRecord, toAnnounce map[ipam.AttachmentID]ipam.AttachmentRecord) {
 	sources, toProbe, toAnnounce = make(map[source][]netip.Addr), make(map[string][]ipam.AttachmentRecord), make(map[ipam.AttachmentID]ipam.AttachmentRecord)
 	latest, now, first := t.checked, time.Now(), t.synced.IsZero() // the last agent may have known of duplicates
 	for _, a := range all {
@@ -199,7 +200,7 @@ func (t *Task) selectAttachments(h *rtnl.Handle, all []ipam.AttachmentRecord) (s
 			continue
 		}
 		device := parentOf(h, a).Name
-		if device == "" {
+		if device == "" || t.isPassive(ctx, h, a) {
 			continue
 		}
 		repeatAt := a.Since.Add(repeatAfter)
@@ -438,7 +439,7 @@ func (t *Task) reportAnnouncement(ctx context.Context, h *rtnl.Handle, c announc
 		if !slices.Contains(a.Addresses, c.addr) || a.MAC == "" || a.MAC == c.mac {
 			continue
 		}
-		if parentOf(h, a).Index == c.index { // the same address may exist on another link
+		if parentOf(h, a).Index == c.index && !t.isPassive(ctx, h, a) { // the same address may exist on another link
 			t.report(ctx, a, c.addr, c.mac, "announces it")
 			return true
 		}

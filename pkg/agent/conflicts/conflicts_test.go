@@ -46,6 +46,7 @@ type network struct {
 	pool         string
 	age          time.Duration // of new attachments
 	detectionOff bool
+	machine      ipam.Machine  // of new attachments
 	problems     []api.Problem // of the last sync
 }
 
@@ -101,7 +102,7 @@ func (n *network) attach(id string, ns ipam.Netns, shared ipam.SharedResources) 
 		n.Fatal(err)
 	}
 	a, err := n.ledger.Ledger.Allocate(n.Context(), ipam.AllocateRequest{Attachment: ipam.AttachmentID{Network: "lan", ContainerID: id, IfName: "eth0"}, Pool: conf.Pool,
-		Shared: shared, ConflictDetectionOff: n.detectionOff, MAC: "02:00:00:00:00:01", Netns: ns})
+		Shared: shared, ConflictDetectionOff: n.detectionOff, MAC: "02:00:00:00:00:01", Netns: ns, Machine: n.machine})
 	if err != nil {
 		n.Fatal(err)
 	}
