@@ -26,6 +26,8 @@ type Config struct {
 	ClusterPool string
 	// PoolAnnotation: a Kubernetes pod may choose another cluster pool by annotation; the agent knows it.
 	PoolAnnotation bool
+	// DHCP is nil unless a DHCP server is asked instead of a pool.
+	DHCP *DHCP
 	// Routes is nil if the configuration has no such key.
 	Routes []Route
 	// ResolvConf is a file from which the DNS settings of the result are read; "" for none.
@@ -38,6 +40,7 @@ type configJSON struct {
 	Type              string              `json:"type"`
 	Pool              string              `json:"pool"`
 	PoolAnnotation    bool                `json:"poolAnnotation"`
+	DHCP              json.RawMessage     `json:"dhcp"`
 	Ranges            [][]json.RawMessage `json:"ranges"`
 	Subnet            string              `json:"subnet"`
 	RangeStart        string              `json:"rangeStart"`
@@ -63,7 +66,13 @@ func Load(object json.RawMessage, network string, runtimeRanges [][]json.RawMess
 		return Config{}, err
 	}
 	c := Config{ResolvConf: j.ResolvConf, StatusOnExhausted: j.StatusOnExhausted}
-	if err := c.loadPool(j, network, runtimeRanges); err != nil {
+	var err error
+	if j.DHCP != nil {
+		c.DHCP, err = loadDHCP(object, j.DHCP, runtimeRanges)
+	} else {
+		err = c.loadPool(j, network, runtimeRanges)
+	}
+	if err != nil {
 		return Config{}, err
 	}
 	if j.Routes != nil {

@@ -75,6 +75,8 @@ type AddressRecord struct {
 	Reason string `json:"reason,omitempty"`
 	// Requested: the attachment requested this very address.
 	Requested bool `json:"requested,omitempty"`
+	// LeaseEnd is when the lease of an allocated address ends, if it is from a DHCP server.
+	LeaseEnd time.Time `json:"leaseEnd,omitzero"`
 }
 
 // Expired reports whether the cooldown or quarantine of an address is over. It also ends if the
@@ -176,6 +178,8 @@ type AttachmentRecord struct {
 	Shared SharedResources `json:"shared,omitzero"`
 	// Machine that uses the interface; zero for a container.
 	Machine Machine `json:"machine,omitzero"`
+	// Lease is nil unless the address is from a DHCP server. Addresses has it while the lease is bound.
+	Lease *Lease `json:"lease,omitempty"`
 	// Pool, PoolUID and Tenant of the addresses; see AddressRecord.
 	Pool    string `json:"pool,omitempty"`
 	PoolUID string `json:"poolUID,omitempty"`

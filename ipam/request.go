@@ -10,6 +10,8 @@ type AllocateRequest struct {
 	Pool Pool
 	// ClusterPool is the name of the cluster pool to allocate from; "" to allocate from Pool.
 	ClusterPool string
+	// Leased: the agent will get the address from a DHCP server. The record waits for it, with an empty Lease.
+	Leased bool
 	// Routes of the configuration, with ClusterPool; see Pool.RoutesOf.
 	Routes []Route
 	// Addresses that were explicitly requested, at most one for each range set. For the other range sets, the
@@ -54,7 +56,7 @@ type AllocateRequest struct {
 
 // SetPool sets the pool and the routes of a configuration.
 func (r *AllocateRequest) SetPool(c Config) {
-	r.Pool, r.ClusterPool = c.Pool, c.ClusterPool
+	r.Pool, r.ClusterPool, r.Leased = c.Pool, c.ClusterPool, c.DHCP != nil
 	if c.ClusterPool != "" {
 		r.Routes = c.Routes
 	}

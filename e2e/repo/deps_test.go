@@ -19,7 +19,7 @@ var layers = []struct {
 		"it also masquerades subnets, which needs no agent"},
 	{"plugins/vxlan", []string{"pkg/cni", "pkg/attachment", "pkg/rtnl", "pkg/link", "pkg/vxlan", "ipam", "ipam/client"},
 		"it also creates the devices of a segment, which needs no agent"},
-	{"plugins/underlay", []string{"ipam", "ipam/client", "ipam/ledger", "pkg/cni"}, "the IPAM plugin"},
+	{"plugins/underlay", []string{"ipam", "ipam/client", "ipam/ledger", "pkg/cni", "pkg/dhcp"}, "the IPAM plugin"},
 	{"plugins/networks", []string{"ipam/client", "pkg/cni", "ipam", "pkg/netns", "pkg/rtnl"},
 		"it asks the agent for the networks of a pod, executes their plugins, and sets the default route; it runs once per pod, on Kubernetes alone"},
 
@@ -29,7 +29,7 @@ var layers = []struct {
 	{"pkg/controller", []string{"ipam", "ipam/block", "ipam/datastore"}, "what runs once in a cluster, with any datastore"},
 	{"pkg/controller/kube", []string{"pkg/addressset", "pkg/agent/policy", "pkg/informer", "pkg/kubepolicy", "pkg/kubevirt", "pkg/controller", "pkg/netconf", "ipam/datastore"}, "the part of the controller that the agent does not link"},
 	{"pkg/agent", []string{"pkg/addressset", "pkg/agent/policy", "pkg/informer", "pkg/kubepolicy", "pkg/kubevirt", "pkg/agent/api", "ipam", "ipam/block", "ipam/client", "ipam/datastore", "ipam/datastore/etcd", "ipam/datastore/kubernetes", "ipam/ledger", "pkg/acd",
-		"pkg/attachment", "pkg/controller", "pkg/guard", "pkg/hints", "pkg/link", "pkg/netconf", "pkg/netns", "pkg/nftables", "pkg/ownblocks", "pkg/poolblocks", "pkg/reconciler", "pkg/routetable", "pkg/rtnl", "pkg/stream", "pkg/vxlan"},
+		"pkg/attachment", "pkg/controller", "pkg/dhcp", "pkg/guard", "pkg/hints", "pkg/link", "pkg/netconf", "pkg/netns", "pkg/nftables", "pkg/ownblocks", "pkg/poolblocks", "pkg/reconciler", "pkg/routetable", "pkg/rtnl", "pkg/stream", "pkg/vxlan"},
 		"the agent claims blocks and keeps the host's network as the datastore says"},
 	{"pkg/agent/state/statetest", []string{"pkg/agent", "ipam", "ipam/datastore", "ipam/ledger", "pkg/testutil"}, "for the tests of tasks"},
 	{"pkg/agent/policy", []string{"pkg/guard"}, "the compiler has no I/O; the controller reads policies with the same parser"},
@@ -40,7 +40,7 @@ var layers = []struct {
 	{"pkg/agent/api", []string{"ipam/datastore"}, "a client for other programs, which links nothing of the agent"},
 	{"pkg/underlayctl", []string{"pkg/agent/policy", "ipam", "ipam/block", "ipam/client", "ipam/datastore", "ipam/ledger", "pkg/agent", "pkg/agent/api", "pkg/apis/admission", "pkg/guard", "pkg/link", "pkg/netns", "pkg/rtnl", "pkg/vxlan"},
 		"it reads the ledger, the datastore that underlayd.json names, and the kernel; it releases the blocks of a removed node as the agent does"},
-	{"pkg/attachment", []string{"ipam", "ipam/client", "ipam/ledger", "pkg/acd", "pkg/cni", "pkg/guard", "pkg/link", "pkg/netns", "pkg/rtnl"},
+	{"pkg/attachment", []string{"ipam", "ipam/client", "ipam/ledger", "pkg/acd", "pkg/cni", "pkg/dhcp", "pkg/guard", "pkg/link", "pkg/netns", "pkg/rtnl"},
 		"attachments need IPAM and the kernel packages, and no plugin"},
 	{"pkg/cni", []string{"ipam"}, "the CNI specification, with the errors of ipam for wrong JSON"},
 
@@ -61,6 +61,7 @@ var layers = []struct {
 	{"ipam/datastore/etcd", []string{"ipam/datastore"}, "a backend"},
 	{"ipam/datastore/kubernetes", []string{"ipam/datastore"}, "a backend"},
 
+	{"pkg/dhcp", []string{"ipam", "ipam/ledger", "pkg/acd", "pkg/netns", "pkg/rtnl"}, "a DEL releases its lease without the agent"},
 	{"pkg/acd", []string{"pkg/rtnl"}, "raw sockets on a link"},
 	{"pkg/nftables", []string{"pkg/link", "pkg/netns", "pkg/reconciler", "pkg/rtnl"}, "all nftables tables, and the sysctl that masquerading needs"},
 	{"pkg/vxlan", []string{"pkg/link", "pkg/netns", "pkg/reconciler", "pkg/routetable", "pkg/rtnl"}, "VXLAN devices, and the entries that lead to peers"},
@@ -158,6 +159,7 @@ func TestLibraries(t *testing.T) {
 			"the kernel packages"},
 		{"github.com/google/nftables", []string{"pkg/nftables"}, "one writer of nftables"},
 		{"github.com/j-keck/arping", []string{"pkg/acd/announce"}, "it waits 5 to 20 ms for each address, for which only the agent has time"},
+		{"github.com/insomniacslk/dhcp", []string{"pkg/agent/leases"}, "it links crypto/rand, which would slow down each start of a plugin"},
 		{"go.etcd.io/bbolt", []string{"ipam/ledger"}, "one way into the ledger"},
 		{"go.etcd.io/etcd", []string{"ipam/datastore/etcd"}, "12 MB, and 16 ms at each start"},
 		{"github.com/containerd", []string{"pkg/agent/containerd"}, "garbage collection and network policies ask which containers exist"},

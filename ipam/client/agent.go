@@ -50,6 +50,8 @@ type Request struct {
 	ChoosePool  *Pod `json:"choosePool,omitempty"`
 	PodNetworks *Pod `json:"podNetworks,omitempty"`
 	OwnerKind   *Pod `json:"ownerKind,omitempty"`
+	// Lease asks for Response.Lease.
+	Lease *LeaseRequest `json:"lease,omitempty"`
 	// WaitNetwork is answered when the ledger says that the network is ready.
 	WaitNetwork *NetworkWait `json:"waitNetwork,omitempty"`
 	// WaitPolicies is the index of a guarded container's host end. It is answered when the container has its network policies.
@@ -103,6 +105,7 @@ type Response struct {
 	Choice   Choice       `json:"choice,omitzero"`
 	Networks []PodNetwork `json:"networks,omitempty"`
 	Count    int          `json:"count,omitempty"`
+	Lease    *ipam.Lease  `json:"lease,omitempty"`
 	// OwnerKind is "" for a pod that reserves nothing.
 	OwnerKind ipam.OwnerKind `json:"ownerKind,omitempty"`
 	Error     string         `json:"error,omitempty"`

@@ -251,8 +251,11 @@ func (c *Client) Collect(ctx context.Context, network, runtime string, valid fun
 }
 
 // Status reports why an ADD would fail, also if it is repeated: the ledger cannot be used, the node does not know the pool or has no range of it, or, with
-// StatusOnExhausted, the pool is full.
+// StatusOnExhausted, the pool is full. With DHCP, it reports a missing agent.
 func (c *Client) Status(ctx context.Context, cfg ipam.Config) error {
+	if cfg.DHCP != nil {
+		return c.CheckAgent(ctx)
+	}
 	p := cfg.Pool
 	if cfg.ClusterPool != "" {
 		var err error

@@ -132,8 +132,8 @@ func (n Network) CheckPrimary() error {
 	switch s := n.Spec; {
 	case s.Type == v1alpha1.NetworkSegment:
 		return ipam.FieldErrorf("spec.type", "pods of a Segment do not reach their node; use another type")
-	case n.Pool() == "":
-		return ipam.FieldErrorf("spec.ipam", "pods need addresses; name a pool")
+	case s.IPAM == nil:
+		return ipam.FieldErrorf("spec.ipam", "pods need addresses; name a pool, or set dhcp")
 	case s.Guard != nil:
 	case s.Macvlan != nil && cmp.Or(s.Macvlan.Mode, "Bridge") != "Bridge":
 		return ipam.FieldErrorf("spec.macvlan.mode", "pods do not reach their node in mode %s; use Bridge", s.Macvlan.Mode)

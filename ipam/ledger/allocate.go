@@ -161,7 +161,7 @@ type choice struct {
 
 // existing returns the addresses of an attachment; ok is false if it has no record, or if they do not satisfy the request.
 func (t *tx) existing(have ipam.AttachmentRecord, req ipam.AllocateRequest) (choices []choice, ok bool, err error) {
-	if have.Attachment != req.Attachment || len(have.Addresses) != len(req.Pool.RangeSets) ||
+	if have.Attachment != req.Attachment || have.Lease != nil || len(have.Addresses) != len(req.Pool.RangeSets) ||
 		len(have.Addresses) > 0 && have.Tenant != req.Pool.Tenant {
 		return nil, false, nil
 	}
@@ -200,6 +200,9 @@ func (t *tx) store(out *ipam.Allocation, req ipam.AllocateRequest, choices []cho
 	next := ipam.AttachmentRecord{
 		Attachment: req.Attachment, Runtime: req.Runtime, Netns: req.Netns, Owner: req.Owner, PodUID: req.PodUID, MAC: req.MAC, Shared: req.Shared, ConflictDetectionOff: req.ConflictDetectionOff, Since: t.now,
 		NetworkRevision: req.NetworkRevision, PoolVLAN: req.Pool.VLAN, Machine: req.Machine,
+	}
+	if req.Leased {
+		next.Lease = &ipam.Lease{}
 	}
 	if next.Derived = req.Derived; req.Derived.PoolRoutes {
 		next.Derived.Routes = out.Routes

@@ -52,6 +52,10 @@ func (t *tx) release(r ipam.AttachmentRecord, req ipam.ReleaseRequest) error {
 // releaseAddress ends the allocation of an address to an attachment.
 func (t *tx) releaseAddress(attachment ipam.AttachmentRecord, r ipam.AddressRecord, req ipam.ReleaseRequest) error {
 	a := r.Address.Addr()
+	if attachment.Lease != nil {
+		t.log(eventReleased, attachment, a, false)
+		return t.setAddress(r, t.afterLease(attachment, r))
+	}
 	b, claimed, err := t.blockAt(r.Tenant, a)
 	if err != nil {
 		return err

@@ -17,7 +17,7 @@ import (
 	"github.com/underlay-cni/underlay/pkg/fileutil"
 )
 
-// SavedFile in Options.DataDir has what a new ledger needs and the kernel does not know: the reservations of local pools, and who
+// SavedFile in Options.DataDir has what a new ledger needs and the kernel does not know: the reservations of local pools, leases, and who
 // has or had each address. A change appends a line of JSON, and the last line of an address counts.
 const SavedFile = "addresses.jsonl"
 
@@ -34,6 +34,9 @@ type savedAddress struct {
 	StickyFor time.Duration `json:"stickyFor,omitempty"`
 	// InDatastore: the address is a block of a cluster pool. The record of the block has its owner and its reservation.
 	InDatastore bool `json:"inDatastore,omitempty"`
+	// Leased is the attachment that has the address from a DHCP server, in the boot with the ID Boot.
+	Leased *ipam.AttachmentRecord `json:"leased,omitempty"`
+	Boot   string                 `json:"boot,omitempty"`
 }
 
 // isReservation reports whether the file is the only record of a reservation.
@@ -45,6 +48,7 @@ func isReservation(r ipam.AddressRecord) bool { return !r.Reservation.IsZero() &
 func (s savedAddress) kept(now time.Time) (r ipam.AddressRecord, ok bool) {
 	if r = s.AddressRecord; r.State == ipam.Allocated {
 		r.State, r.Since, r.Until, r.Reservation.Used = ipam.Cooldown, now, now.Add(s.StickyFor), !r.Reservation.IsZero()
+		r.LeaseEnd = time.Time{}
 	}
 	switch {
 	case r.State != ipam.Cooldown, s.InDatastore:
@@ -134,6 +138,9 @@ func (t *tx) toSaved(r ipam.AddressRecord) (savedAddress, error) {
 		return s, err
 	}
 	a, _, err := t.attachment(r.Attachment)
+	if a.Lease != nil {
+		s.Leased, s.Boot = &a, string(t.Bucket(bucketMeta).Get(keyBoot))
+	}
 	if s.Netns = filepath.Base(a.Netns.Path); err != nil || !isReservation(r) {
 		return s, err
 	}
@@ -189,7 +196,14 @@ func (l *Ledger) restore(t *tx, found []ipam.DiscoveredAttachment) error {
 		}
 	}
 	machines := l.readMachines()
+	leased, err := l.restoreLeases(t, all)
+	if err != nil {
+		return err
+	}
 	for _, f := range found {
+		if leased[f.Attachment] {
+			continue
+		}
 		f.Owner = owners[f.Attachment]
 		if f.Attachment == (ipam.AttachmentID{}) { // its link has no alias, which would name the tenant
 			f.Tenant = tenants[place{filepath.Base(f.Netns.Path), normalize(f.Addresses[0].Prefix.Addr())}]

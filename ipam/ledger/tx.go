@@ -339,7 +339,7 @@ func (t *tx) setAttachment(old, next ipam.AttachmentRecord) error {
 			}
 		}
 	}
-	if len(next.Addresses) == 0 && next.Shared.IsEmpty() && next.NetworkRevision == "" && next.Machine.IsZero() {
+	if len(next.Addresses) == 0 && next.Shared.IsEmpty() && next.NetworkRevision == "" && next.Lease == nil && next.Machine.IsZero() {
 		return t.del(bucketAttachment, attachmentKey(old.Attachment))
 	}
 	return put(t, bucketAttachment, attachmentKey(next.Attachment), next)

@@ -48,6 +48,7 @@ import (
 	"github.com/underlay-cni/underlay/pkg/agent/gc"
 	"github.com/underlay-cni/underlay/pkg/agent/hostaccess"
 	"github.com/underlay-cni/underlay/pkg/agent/kube"
+	"github.com/underlay-cni/underlay/pkg/agent/leases"
 	"github.com/underlay-cni/underlay/pkg/agent/members"
 	"github.com/underlay-cni/underlay/pkg/agent/netstatus"
 	"github.com/underlay-cni/underlay/pkg/agent/networks"
@@ -158,7 +159,8 @@ func (a *agent) addHostTasks() enforcer.Config {
 		garbage.Containerd = inventory
 	}
 	joined := segments.New(segments.Config{Node: a.Node, Hostname: a.Hostname, Ledger: a.ledger, Log: a.log, Registry: a.metrics})
-	a.api.Endpoints = joined.Endpoints
+	dhcp := leases.New(leases.Config{Ledger: a.ledger, Events: a.events, Registry: a.metrics})
+	a.api.Endpoints, a.plugins.Leases = joined.Endpoints, dhcp
 	a.state.Add(
 		gc.New(garbage),
 		conflicts.New(conflicts.Config{State: a.state, Ledger: a.ledger, Log: a.log, Events: a.events, Registry: a.metrics,
@@ -166,6 +168,7 @@ func (a *agent) addHostTasks() enforcer.Config {
 		hostaccess.New(a.ledger, a.log),
 		containers.Task{Ledger: a.ledger, Log: a.log},
 		joined,
+		dhcp,
 	)
 	if len(a.Interfaces) > 0 {
 		a.state.Add(altnames.Task{Interfaces: a.Interfaces, Log: a.log})

@@ -17,6 +17,7 @@ import (
 	"github.com/underlay-cni/underlay/ipam/ledger"
 	"github.com/underlay-cni/underlay/pkg/acd"
 	"github.com/underlay-cni/underlay/pkg/cni"
+	"github.com/underlay-cni/underlay/pkg/dhcp"
 	"github.com/underlay-cni/underlay/pkg/fault"
 	"github.com/underlay-cni/underlay/pkg/fileutil"
 	"github.com/underlay-cni/underlay/pkg/link"
@@ -59,7 +60,7 @@ func Add(ctx context.Context, req *cni.Request, conf *Config) (*current.Result, 
 		case conflict != nil && c.returned:
 			return nil, fmt.Errorf("%w; the address is reserved for %s; stop the other machine, or give the address up: underlayctl address release %s",
 				err, req.ContainerName(), conflict.conflicts[0].Address)
-		case conflict == nil, len(c.ips) > 0, c.ipamType != BuiltinIPAM:
+		case conflict == nil, len(c.ips) > 0, !c.usesPool():
 			return res, err
 		case n == attempts:
 			return nil, cni.Errorf(types.ErrTryAgainLater, "pool %q: %d attempts got an address that is free in the ledger, but in use on the network or by an unknown interface of this host; the last: %w; see: underlayctl address list --state quarantined; if one MAC answers for all addresses (proxy ARP), set conflictDetection to off",
@@ -113,6 +114,8 @@ type attempt struct {
 
 	allocation  ipam.Allocation
 	recorded    bool            // the ledger has the allocation
+	lease       *ipam.Lease     // with DHCP, once the server has answered
+	leasedMTU   int             // that of the lease, if the link has taken it
 	ipamResult  *current.Result // of IPAM or prevResult; nil without addresses
 	allocated   []ipam.Address  // addresses as IPAM or prevResult has them
 	linkAddrs   []netip.Prefix  // the same addresses; with /32 or /128 if the host routes to each
@@ -191,6 +194,14 @@ func (c *call) add(ctx context.Context) (res *current.Result, err error) {
 			return nil, err
 		}
 		fault.Point("attachment.delegated")
+	}
+
+	// Or have the agent get a lease.
+	if a.usesDHCP() {
+		defer undoOnError(ctx, &err, func(ctx context.Context) error { return dhcp.ReleaseRunning(ctx, a.client.Ledger, a.id) })
+		if err := a.acquireLease(ctx); err != nil {
+			return nil, err
+		}
 	}
 
 	// Bring the link up, and probe for other users of the addresses.
@@ -305,8 +316,11 @@ func (a *attempt) allocate(ctx context.Context) (err error) {
 		return err
 	}
 	switch {
-	case a.ipamType == BuiltinIPAM:
+	case a.usesPool():
 		err = a.allocateAddresses(ctx, req)
+	case a.usesDHCP():
+		req.Leased = true
+		err = a.requestAllocation(ctx, req)
 	case a.shared.IsEmpty() && a.NetworkRevision == "":
 		return nil
 	default:
@@ -328,7 +342,11 @@ func (a *attempt) chooseMAC(req *ipam.AllocateRequest) (err error) {
 	case a.linkType.inheritsMAC():
 		req.MAC = a.parent.MAC.String()
 		return nil
-	case a.ipamType == BuiltinIPAM:
+	case a.usesDHCP():
+		if a.linkMAC, err = a.macFromOwner(req.Machine); err != nil {
+			return err
+		}
+	case a.usesPool():
 		req.MACPrefix, req.MACSeed = a.macPrefix(), a.parent.MAC.String()
 		return nil
 	default:
@@ -388,7 +406,7 @@ func (c *call) macFromContainerID() (net.HardwareAddr, error) {
 func (a *attempt) undoAllocate(ctx context.Context, cause error) error {
 	req := ipam.ReleaseRequest{Attachment: a.id, Expected: a.allocation.Record, Rollback: true}
 	var conflict *conflictError
-	if errors.As(cause, &conflict) && a.ipamType == BuiltinIPAM {
+	if errors.As(cause, &conflict) && a.usesPool() {
 		req.Conflicts = conflict.conflicts
 	}
 	if !a.recorded || a.allocation.Existing && req.Conflicts == nil {
@@ -552,7 +570,7 @@ func (a *attempt) deleteEarlierLink() (deleted bool, err error) {
 // linkMTU is the MTU of the link: that of the parent, unless one is configured.
 func (a *attempt) linkMTU() int {
 	const ethernet = 1500 // of a veth pair without a master
-	return cmp.Or(a.MTU, a.lower.MTU, ethernet)
+	return cmp.Or(a.MTU, a.leasedMTU, a.lower.MTU, ethernet)
 }
 
 func (a *attempt) result() *current.Result {

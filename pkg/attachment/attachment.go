@@ -20,6 +20,7 @@
 package attachment
 
 import (
+	"cmp"
 	"fmt"
 	"net"
 	"net/netip"
@@ -179,7 +180,7 @@ func (c *call) validate() error {
 	case c.VLAN < 0 || c.VLAN > 4094:
 		return cni.ConfigErrorf("vlan: %d is not a VLAN ID from 1 to 4094", c.VLAN)
 	}
-	if err := c.linkType.validate(c); err != nil {
+	if err := cmp.Or(c.linkType.validate(c), c.validateDHCP()); err != nil {
 		return err
 	}
 	if c.AcceptRA && !c.linkType.isOnLAN() {

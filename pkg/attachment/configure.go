@@ -66,7 +66,7 @@ func (a *attempt) setIPv6(needed bool) error {
 	switch {
 	case a.AcceptRA:
 		needed, acceptRA = true, "2" // also if the container forwards packets
-	case len(a.linkAddrs) == 0 && !a.usesOtherIPAM():
+	case len(a.linkAddrs) == 0 && a.ipamType == "":
 		return nil
 	}
 	name := a.req.IfName
@@ -130,7 +130,7 @@ func (a *attempt) explainMACInUse(err error) error {
 	switch {
 	case !errors.Is(err, rtnl.ErrMACInUse):
 		return err
-	case a.requestedMAC == nil && a.allocated != nil && a.ipamType == BuiltinIPAM:
+	case a.requestedMAC == nil && a.allocated != nil && a.usesPool():
 		// The MAC is derived from this address. So the other link probably has the address too, without a record in the ledger.
 		reason := fmt.Sprintf("a link on %q has the MAC %s, which is derived from this address", a.lower.Name, a.linkMAC)
 		return a.usedByLink(a.linkAddrs[0].Addr(), reason)
@@ -181,6 +181,9 @@ func (a *attempt) configure(ctx context.Context, hostAddrOf map[netip.Prefix]net
 		if err != nil {
 			return err
 		}
+	}
+	if err := a.limitLifetime(); err != nil {
+		return err
 	}
 	fault.Point("attachment.addressed")
 	if err := a.linkType.addGateways(a); err != nil {

@@ -10,6 +10,7 @@ import (
 	"github.com/underlay-cni/underlay/ipam/client"
 	"github.com/underlay-cni/underlay/ipam/ledger"
 	"github.com/underlay-cni/underlay/pkg/cni"
+	"github.com/underlay-cni/underlay/pkg/dhcp"
 	"github.com/underlay-cni/underlay/pkg/fault"
 	"github.com/underlay-cni/underlay/pkg/fileutil"
 	"github.com/underlay-cni/underlay/pkg/link"
@@ -32,6 +33,7 @@ func Del(ctx context.Context, req *cni.Request, conf *Config) error {
 	}
 
 	c := client.Host()
+	conf.releaseLease(ctx, c, id)
 	if err := t.deleteGuardEntries(ctx, c.RunDir(), id); err != nil {
 		fmt.Fprintln(os.Stderr, "underlay:", err) // the next GC deletes what is left
 	}
@@ -72,6 +74,7 @@ func release(ctx context.Context, c *client.Client, conf *Config, req ipam.Relea
 				return nil, err
 			}
 		}
+		warn(dhcp.Release(r)) // by the parent, if the link was gone before the DEL
 		if !r.Shared.UsesSharedLink() {
 			return func() {}, nil
 		}

@@ -101,8 +101,11 @@ func (a *attempt) guardEndpoint() guard.Endpoint {
 	const percent = 110 // of the configured rate: this limit matters only if the container removes the qdisc of its interface
 	e := guard.Endpoint{
 		MAC: a.linkMAC, Addresses: a.linkAddrs,
-		Allowed: a.allowed, EtherTypes: a.etherTypes, DHCPClient: a.ipamType != BuiltinIPAM, HostAccess: a.needsHostAccess(),
+		Allowed: a.allowed, EtherTypes: a.etherTypes, DHCPClient: !a.usesPool(), HostAccess: a.needsHostAccess(),
 		Rate: a.RuntimeConfig.Bandwidth.EgressRate / 8 * percent / 100, HasQdisc: a.RuntimeConfig.Bandwidth.IngressRate > 0,
+	}
+	if a.lease != nil {
+		e.DHCPServer = a.lease.Server
 	}
 	for _, r := range a.allowedMACs {
 		e.AllowedMACs = append(e.AllowedMACs, guard.MACRange(r))

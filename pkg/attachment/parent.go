@@ -216,7 +216,7 @@ func (onParent) sharedResources(c *call, p parent) ipam.SharedResources {
 // conflictDetection is off by default in a VXLAN segment with our IPAM, and so are announcements, because the agents
 // know the node of each address.
 func (onParent) conflictDetection(c *call, p parent) (detection string, announces bool) {
-	if p.vni != 0 && c.ipamType == BuiltinIPAM && cmp.Or(c.ConflictDetection, DetectOff) == DetectOff {
+	if p.vni != 0 && c.usesPool() && cmp.Or(c.ConflictDetection, DetectOff) == DetectOff {
 		return DetectOff, false
 	}
 	return cmp.Or(c.ConflictDetection, DetectFast), true

@@ -100,6 +100,8 @@ func linkKeys(n datastore.Network) keys {
 	}
 	if n.Pool() != "" {
 		link["ipam"] = keys{"type": "underlay", "pool": n.Pool(), "poolAnnotation": true}
+	} else if s.IPAM != nil {
+		link["ipam"] = keys{"type": "underlay", "dhcp": s.IPAM.DHCP}
 	}
 	return link
 }

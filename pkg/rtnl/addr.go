@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
+	"time"
 
 	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netlink/nl"
@@ -91,6 +92,16 @@ func (h *Handle) AddAddr(index int, p netip.Prefix) error {
 	}
 	if err != nil {
 		return fmt.Errorf("add address %s: %w", p, err)
+	}
+	return nil
+}
+
+// SetAddrLifetime adds an IPv4 address unless it is there, and has the kernel delete it at end, to the second.
+func (h *Handle) SetAddrLifetime(index int, p netip.Prefix, end time.Time) error {
+	seconds := max(1, int(time.Until(end)/time.Second))
+	addr := &netlink.Addr{IPNet: toIPNet(p), ValidLft: seconds, PreferedLft: seconds}
+	if err := h.Do(func(n *netlink.Handle) error { return n.AddrReplace(ByIndex(index), addr) }); err != nil {
+		return fmt.Errorf("set the lifetime of address %s: %w", p, err)
 	}
 	return nil
 }

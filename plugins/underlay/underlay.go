@@ -5,6 +5,8 @@ package main
 
 import (
 	"context"
+	"errors"
+	"fmt"
 	"net/netip"
 	"os"
 
@@ -14,6 +16,7 @@ import (
 	"github.com/underlay-cni/underlay/ipam/client"
 	"github.com/underlay-cni/underlay/ipam/ledger"
 	"github.com/underlay-cni/underlay/pkg/cni"
+	"github.com/underlay-cni/underlay/pkg/dhcp"
 )
 
 func main() {
@@ -62,17 +65,39 @@ func add(ctx context.Context, req *cni.Request, conf *cni.NetConf) (*current.Res
 	r.Name = req.ContainerName()
 	r.SetPool(cfg)
 	for _, ip := range ips {
-		r.Addresses, r.Paths = append(r.Addresses, ip.Addr), append(r.Paths, ip.Path)
+		if !r.Leased {
+			r.Addresses, r.Paths = append(r.Addresses, ip.Addr), append(r.Paths, ip.Path)
+		}
 	}
 	a, err := c.Allocate(ctx, r)
 	if err != nil {
 		return nil, err
 	}
-	return client.Result(cfg, a, dns), nil
+	if cfg.DHCP == nil {
+		return client.Result(cfg, a, dns), nil
+	}
+	q := client.LeaseRequest{Attachment: r.Attachment}
+	var lease *ipam.Lease
+	if q.Client, err = req.DHCPClient(cfg, req.DHCPIdentity(conf.Name, r.Machine, nil), ips); err == nil {
+		lease, err = c.Lease(ctx, q)
+	}
+	if err != nil {
+		_, undoErr := c.Release(ctx, ipam.ReleaseRequest{Attachment: r.Attachment, Expected: a.Record}, releaseLease)
+		return nil, errors.Join(err, undoErr)
+	}
+	return client.LeaseResult(lease, dns), nil
+}
+
+// releaseLease only logs an error: a lease ends by itself, and the runtime would repeat the DEL for ever.
+func releaseLease(r ipam.AttachmentRecord) error {
+	if err := dhcp.Release(r); err != nil {
+		fmt.Fprintln(os.Stderr, "underlay:", err)
+	}
+	return nil
 }
 
 func del(ctx context.Context, req *cni.Request, conf *cni.NetConf) error {
-	_, err := client.Host().Release(ctx, ipam.ReleaseRequest{Attachment: attachmentOf(req, conf)}, nil)
+	_, err := client.Host().Release(ctx, ipam.ReleaseRequest{Attachment: attachmentOf(req, conf)}, releaseLease)
 	return err
 }
 
@@ -99,7 +124,7 @@ func gc(ctx context.Context, req *cni.Request, conf *cni.NetConf) error {
 	}
 	c := client.Host()
 	return c.Collect(ctx, conf.Name, client.Runtime(req.Path), valid.Has, func(r ipam.ReleaseRequest) error {
-		_, err := c.Release(ctx, r, nil)
+		_, err := c.Release(ctx, r, releaseLease)
 		return err
 	})
 }

@@ -1524,15 +1524,76 @@ spec:
                 description: IPAM says where addresses come from. Without it, the
                   interfaces of containers have none.
                 properties:
+                  dhcp:
+                    description: DHCP takes an IPv4 address from a DHCP server on
+                      the network; {} switches it on. The agent renews the lease.
+                    properties:
+                      provide:
+                        description: |-
+                          Provide has options to send. They replace the client identifier and the host name, which are those of the pod or
+                          the virtual machine by default.
+                        items:
+                          description: DHCPProvide is an option to send.
+                          properties:
+                            fromArg:
+                              description: FromArg is a key of CNI_ARGS, such as K8S_POD_NAME.
+                                Its value, if the runtime passes one, replaces Value.
+                              maxLength: 255
+                              type: string
+                            option:
+                              description: Option to send.
+                              maxLength: 23
+                              pattern: ^([1-9][0-9]?|1[0-9]{2}|2[0-4][0-9]|25[0-4]|subnet-mask|routers|host-name|vendor-class-identifier|dhcp-client-identifier|user-class)$
+                              type: string
+                            value:
+                              description: Value as text. An option without a value
+                                is not sent, except the client identifier.
+                              maxLength: 255
+                              pattern: ^[ -~]*$
+                              type: string
+                          required:
+                          - option
+                          type: object
+                          x-kubernetes-validations:
+                          - fieldPath: .option
+                            message: belongs to the protocol, and is set by the agent;
+                              remove it
+                            rule: '!(self.option in [''50'', ''52'', ''53'', ''54'',
+                              ''55'', ''56'', ''57''])'
+                        maxItems: 32
+                        type: array
+                        x-kubernetes-list-type: atomic
+                      request:
+                        description: Request has options to ask for, besides mask,
+                          routers, classless routes, name servers, domain, search
+                          list and MTU.
+                        items:
+                          description: DHCPRequest is an option to ask for.
+                          properties:
+                            option:
+                              description: Option to ask for.
+                              maxLength: 23
+                              pattern: ^([1-9][0-9]?|1[0-9]{2}|2[0-4][0-9]|25[0-4]|subnet-mask|routers|host-name|vendor-class-identifier|dhcp-client-identifier|user-class)$
+                              type: string
+                            skipDefault:
+                              description: SkipDefault asks only for the subnet mask
+                                and the listed options.
+                              type: boolean
+                          type: object
+                        maxItems: 32
+                        type: array
+                        x-kubernetes-list-type: atomic
+                    type: object
                   pool:
                     description: 'Pool is the name of an IPPool: a Routed one for
                       the types HostGW and VXLAN, else a Flat one.'
                     maxLength: 63
                     pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
                     type: string
-                required:
-                - pool
                 type: object
+                x-kubernetes-validations:
+                - message: needs either pool or dhcp
+                  rule: has(self.pool) != has(self.dhcp)
               ipvlan:
                 description: IPVlan has the settings of that type, which needs them.
                 properties:
@@ -1899,6 +1960,11 @@ spec:
               reason: FieldValueRequired
               rule: has(self.ipam) || !(self.type in ['HostGW', 'VXLAN']) && self.?ipvlan.?mode.orValue('L2')
                 == 'L2'
+            - fieldPath: .ipam.dhcp
+              message: the containers of this network are not on the link of a DHCP
+                server; name a pool
+              rule: '!self.?ipam.?dhcp.hasValue() || !(self.type in [''HostGW'', ''VXLAN''])
+                && self.?ipvlan.?mode.orValue(''L2'') == ''L2'''
             - fieldPath: .namespaceSelector
               message: HostGW and VXLAN are for the primary network of pods, which
                 all namespaces have; remove it

@@ -260,6 +260,9 @@ const (
 	BlockReleased EventKind = "blockReleased"
 	// BlockConflict: containers of this node use addresses of another node's block.
 	BlockConflict EventKind = "blockConflict"
+	// LeaseLost: a DHCP server has refused the lease of a container, or it has expired. LeaseRestored: the container has its address again.
+	LeaseLost     EventKind = "leaseLost"
+	LeaseRestored EventKind = "leaseRestored"
 	// PacketsSpoofed: a guarded container sent packets with an address that it does not have.
 	PacketsSpoofed EventKind = "packetsSpoofed"
 	// PacketsLost: the host has no room for packets of guarded containers that are allowed.
@@ -272,7 +275,8 @@ const (
 
 // EventKinds are all kinds of events.
 func EventKinds() []EventKind {
-	return []EventKind{AddressConflict, AttachmentCollected, BlockClaimed, BlockReleased, BlockConflict, PacketsSpoofed, PacketsLost, BGPSessionLost, InvalidPolicy}
+	return []EventKind{AddressConflict, AttachmentCollected, BlockClaimed, BlockReleased, BlockConflict, LeaseLost, LeaseRestored,
+		PacketsSpoofed, PacketsLost, BGPSessionLost, InvalidPolicy}
 }
 
 // Event is an element of /v1/events. Fields that do not apply are empty.

@@ -24,6 +24,7 @@ import (
 	"github.com/underlay-cni/underlay/pkg/agent/event"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/attachment"
+	"github.com/underlay-cni/underlay/pkg/dhcp"
 	"github.com/underlay-cni/underlay/pkg/netns"
 	"github.com/underlay-cni/underlay/pkg/rtnl"
 )
@@ -109,10 +110,13 @@ func (g *Task) collect(ctx context.Context, attachments []ipam.AttachmentRecord)
 	return g.collectUnknown(ctx, attachments)
 }
 
-// finish deletes links that the attachment shared, if no other one needs them.
+// finish releases the lease, and deletes links that the attachment shared, if no other one needs them.
 func (g *Task) finish(ctx context.Context, r ipam.AttachmentRecord, message string) {
 	limited, cancel := context.WithTimeout(ctx, linkTimeout)
 	defer cancel()
+	if err := dhcp.Release(r); err != nil {
+		g.Log.Warn("a DHCP server was not told that a container has ended", "network", r.Attachment.Network, "container", r.Attachment.ContainerID, "err", err)
+	}
 	if err := attachment.ReleaseShared(limited, g.Ledger, r); err != nil {
 		g.Log.Warn("links that an attachment shared stay on the host", "network", r.Attachment.Network, "container", r.Attachment.ContainerID, "err", err)
 	}
@@ -192,6 +196,7 @@ func (g *Task) releaseUnknown(ctx context.Context, a ipam.AttachmentRecord) erro
 	req := ipam.ReleaseRequest{Attachment: a.Attachment, Expected: a}
 	message := "released an attachment whose container containerd does not know"
 	if exists {
+		a.Lease = nil // it is not released while a link has its address
 		message += "; its link still exists, so its addresses are quarantined"
 		for _, addr := range a.Addresses {
 			req.Conflicts = append(req.Conflicts, ipam.Conflict{Address: addr, Reason: "the link of a container that has ended still has it"})

@@ -98,7 +98,7 @@ func notice(out *state.Status, name, text string) {
 // it. On plain hosts, none is.
 func checkGuarded(out *state.Status, n datastore.Network, now *state.Snapshot) {
 	if n.Spec.Guard != nil && slices.ContainsFunc(now.Ledger.Attachments, func(a ipam.AttachmentRecord) bool {
-		return a.Attachment.Network == n.Name && a.Pool == n.Pool() && a.NetworkRevision == "" && !a.Shared.Guard
+		return a.Attachment.Network == n.Name && (a.Pool == n.Pool() || a.Lease != nil) && a.NetworkRevision == "" && !a.Shared.Guard
 	}) {
 		out.Problem("GuardNotApplied", fmt.Sprintf("network %q has guard, but containers of it on this node have none", n.Name),
 			`set "guard": true in their CNI configuration, and restart them`)

@@ -43,6 +43,12 @@ type Counter interface {
 	Count(ctx context.Context, q client.Count) (int, error)
 }
 
+// Leases gets leases from DHCP servers.
+type Leases interface {
+	// Acquire returns when the ledger has the lease, or after client.LeaseTimeout.
+	Acquire(ctx context.Context, q client.LeaseRequest) (*ipam.Lease, error)
+}
+
 // Pods knows what the pods of Kubernetes ask for; see podnetworks.Resolver. pod is namespace/name, and uid may be "".
 type Pods interface {
 	// ChoosePool returns the pool from which a pod gets its address. own is the pool of the network.
@@ -63,6 +69,7 @@ type Plugins struct {
 	RunDir string
 	State  *state.Store
 	Log    *slog.Logger
+	Leases Leases
 	// Claimer and Counter are nil for an agent without a datastore, and Pods outside Kubernetes.
 	Claimer Claimer
 	Counter Counter
@@ -115,7 +122,11 @@ func (s Plugins) answer(serving context.Context, c net.Conn) {
 		return
 	}
 	if err == nil {
-		ctx, cancel := context.WithTimeout(serving, answerTimeout)
+		timeout := answerTimeout
+		if q.Lease != nil {
+			timeout += client.LeaseTimeout
+		}
+		ctx, cancel := context.WithTimeout(serving, timeout)
 		defer cancel()
 		// A plugin sends nothing more but the end of the line: reading ends when it has gone.
 		_ = c.SetReadDeadline(time.Time{})
@@ -166,6 +177,8 @@ func (s Plugins) handle(ctx context.Context, q client.Request) (r client.Respons
 		err = errors.New("the agent of this node has no Kubernetes datastore")
 	case q.PodNetworks != nil:
 		r.Networks, err = s.Pods.PodNetworks(ctx, q.PodNetworks.Name, q.PodNetworks.UID)
+	case q.Lease != nil:
+		r.Lease, err = s.Leases.Acquire(ctx, *q.Lease)
 	case q.WaitNetwork != nil:
 		s.State.Notify()
 		err = s.State.Wait(ctx, func(now *state.Snapshot) bool { return q.WaitNetwork.IsOver(now.Ledger.Networks) })

@@ -59,6 +59,7 @@ type NetworkList struct {
 // +kubebuilder:validation:XValidation:rule="self.type == 'VXLAN' || !has(self.vxlan)",fieldPath=".vxlan",message="needs type VXLAN"
 // +kubebuilder:validation:XValidation:rule="self.type == 'Segment' || !has(self.segment)",fieldPath=".segment",message="needs type Segment"
 // +kubebuilder:validation:XValidation:rule="has(self.ipam) || !(self.type in ['HostGW', 'VXLAN']) && self.?ipvlan.?mode.orValue('L2') == 'L2'",fieldPath=".ipam",reason=FieldValueRequired,message="the containers of this network are reached by their addresses; name a pool"
+// +kubebuilder:validation:XValidation:rule="!self.?ipam.?dhcp.hasValue() || !(self.type in ['HostGW', 'VXLAN']) && self.?ipvlan.?mode.orValue('L2') == 'L2'",fieldPath=".ipam.dhcp",message="the containers of this network are not on the link of a DHCP server; name a pool"
 // +kubebuilder:validation:XValidation:rule="!has(self.namespaceSelector) || !(self.type in ['HostGW', 'VXLAN'])",fieldPath=".namespaceSelector",message="HostGW and VXLAN are for the primary network of pods, which all namespaces have; remove it"
 // +kubebuilder:validation:XValidation:rule="!has(self.guard) || !(self.?macvlan.?mode.orValue('Bridge') in ['Passthru', 'Source']) && self.?ipvlan.?mode.orValue('L2') == 'L2'",fieldPath=".guard",message="needs the mode Bridge, Private or VEPA of macvlan, or L2 of ipvlan"
 // +kubebuilder:validation:XValidation:rule="!self.?guard.?allowedMACs.hasValue() || self.type in ['Macvlan', 'Segment']",fieldPath=".guard.allowedMACs",message="needs type Macvlan or Segment"
@@ -295,9 +296,69 @@ type Segment struct {
 }
 
 // IPAM says where the addresses of a network come from.
+//
+// +kubebuilder:validation:XValidation:rule="has(self.pool) != has(self.dhcp)",message="needs either pool or dhcp"
 type IPAM struct {
 	// Pool is the name of an IPPool: a Routed one for the types HostGW and VXLAN, else a Flat one.
-	Pool Name `json:"pool"`
+	// +optional
+	Pool Name `json:"pool,omitempty"`
+
+	// DHCP takes an IPv4 address from a DHCP server on the network; {} switches it on. The agent renews the lease.
+	// +optional
+	DHCP *DHCP `json:"dhcp,omitempty"`
+}
+
+// DHCP has the options that containers ask for and send, with the keys of the reference plugin dhcp.
+type DHCP struct {
+	// Request has options to ask for, besides mask, routers, classless routes, name servers, domain, search list and MTU.
+	// +kubebuilder:validation:MaxItems=32
+	// +listType=atomic
+	// +optional
+	Request []DHCPRequest `json:"request,omitempty"`
+
+	// Provide has options to send. They replace the client identifier and the host name, which are those of the pod or
+	// the virtual machine by default.
+	// +kubebuilder:validation:MaxItems=32
+	// +listType=atomic
+	// +optional
+	Provide []DHCPProvide `json:"provide,omitempty"`
+}
+
+// DHCPOption is the number of an option, from 1 to 254, or one of the names subnet-mask, routers, host-name,
+// vendor-class-identifier, dhcp-client-identifier and user-class.
+//
+// +kubebuilder:validation:MaxLength=23
+// +kubebuilder:validation:Pattern=`^([1-9][0-9]?|1[0-9]{2}|2[0-4][0-9]|25[0-4]|subnet-mask|routers|host-name|vendor-class-identifier|dhcp-client-identifier|user-class)$`
+type DHCPOption string
+
+// DHCPRequest is an option to ask for.
+type DHCPRequest struct {
+	// Option to ask for.
+	// +optional
+	Option DHCPOption `json:"option,omitempty"`
+
+	// SkipDefault asks only for the subnet mask and the listed options.
+	// +optional
+	SkipDefault bool `json:"skipDefault,omitempty"`
+}
+
+// DHCPProvide is an option to send.
+//
+// +kubebuilder:validation:XValidation:rule="!(self.option in ['50', '52', '53', '54', '55', '56', '57'])",fieldPath=".option",message="belongs to the protocol, and is set by the agent; remove it"
+type DHCPProvide struct {
+	// Option to send.
+	Option DHCPOption `json:"option"`
+
+	// Value as text. An option without a value is not sent, except the client identifier.
+	// +kubebuilder:validation:MaxLength=255
+	// +kubebuilder:validation:Pattern=`^[ -~]*$`
+	// +optional
+	Value string `json:"value,omitempty"`
+
+	// FromArg is a key of CNI_ARGS, such as K8S_POD_NAME. Its value, if the runtime passes one, replaces Value.
+	// +kubebuilder:validation:MaxLength=255
+	// +optional
+	FromArg string `json:"fromArg,omitempty"`
 }
 
 // Guard has the exceptions to what guard enforces.
