@@ -532,3 +532,35 @@ func FuzzChanges(f *testing.F) {
 		}
 	})
 }
+
+// TestTwoPods: the address of a virtual machine stays in a set through a live migration, until the last pod that the set selects has
+// ended or is deleted.
+func TestTwoPods(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c, a := newCluster(t), newAgent()
+		p := c.admit("shop", fromWeb)
+		c.addPod("shop", 1, "n3", "db")
+		a.connect(c, "n3")
+		a.want(p)
+		for i, step := range []struct {
+			node, app string
+			ended     bool
+			want      int
+		}{
+			{"n1", "web", false, 1}, {"n2", "web", false, 1}, {"n1", "web", true, 1}, {"n1", "", false, 1}, // there
+			{"n1", "other", false, 1}, {"n1", "", false, 1}, // aborted
+			{"n1", "other", false, 1}, {"n2", "", false, 0}, // back, to a pod with other labels
+		} {
+			pod := &kubepolicy.Pod{Node: step.node, Ended: step.ended, Pod: policy.Pod{Name: types.NamespacedName{Namespace: "shop", Name: step.node},
+				Labels: map[string]string{"app": step.app}, Addresses: []netip.Addr{address(2)}}}
+			if step.app == "" {
+				pod = nil
+			}
+			c.SetPod("shop", step.node, pod)
+			if settle(); size(&a.store) != step.want {
+				t.Errorf("step %d: %v, want %d members", i, membersIn(&a.store), step.want)
+			}
+		}
+	})
+}

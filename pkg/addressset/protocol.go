@@ -9,7 +9,8 @@
 // or a pod that has left one set and not yet joined another. When an agent connects again, to any controller, it names a digest of
 // each set that it has, and gets only those that differ.
 //
-// A set may have a member more than once, since the API server may still list an address for its former pod.
+// A set may have a member more than once, since the API server may still list an address for its former pod, and both pods of a
+// live migration have the same. It leaves the set with the last of them.
 package addressset
 
 import (

@@ -277,8 +277,8 @@ func separate(prefixes []netip.Prefix) (out []netip.Prefix) {
 }
 
 // Delete deletes the entries of an endpoint by the index of its host end, which may be gone. Entries that belong to another endpoint by
-// now are kept. From then on, no selector of a policy selects its addresses. Its flows end within a minute. h is a handle on the host's
-// namespace.
+// now are kept. From then on, no selector of a policy selects the addresses of which it is the Owner. Its flows end within a minute. h is a
+// handle on the host's namespace.
 func (g *Guard) Delete(h *rtnl.Handle, index int) error {
 	key := uint32(index)
 	entry, ok, err := lookup[bpfEndpoint](g.maps.Endpoints, key)

@@ -47,6 +47,7 @@ func (p Policies) Size() int {
 }
 
 // Owner is a container of this host. Its address has the identity Unselected as soon as the container is gone, also without an agent.
+// The address of a virtual machine has no Owner: the machine may have left for another host.
 type Owner struct {
 	// Index is that of the host end.
 	Index      int

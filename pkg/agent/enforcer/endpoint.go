@@ -68,6 +68,26 @@ func (n *network) setAddresses() {
 	}
 }
 
+// setMachines sets policy.Input.MachineAddresses. pods are those of the attachments. A launcher lists its addresses beyond its DEL,
+// until the kubelet reports its end.
+func (t *Task) setMachines(networks map[string]*network, attachments []ipam.AttachmentRecord, pods []types.NamespacedName) {
+	machines := make(map[types.NamespacedName][]netip.Addr)
+	for i, pod := range pods {
+		if a := attachments[i]; !a.Machine.IsZero() {
+			machines[pod] = append(machines[pod], a.Addresses...)
+		}
+	}
+	for _, n := range networks {
+		for _, pod := range n.input.Pods {
+			if last := t.machines[pod.Name]; last != nil && machines[pod.Name] == nil {
+				machines[pod.Name] = last
+			}
+		}
+		n.input.MachineAddresses = machines
+	}
+	t.machines = machines
+}
+
 // group returns the networks of attachments, by name and, for primary networks of pods, interface. indexes are those of guarded host ends.
 func group(attachments []ipam.AttachmentRecord, indexes []int, pods []types.NamespacedName) map[string]*network {
 	out, first := make(map[string]*network), newAddressBook()

@@ -121,6 +121,8 @@ type Task struct {
 	guarded map[int]bool
 	// owners are the containers that have had the addresses of local pods. A pod may list its address beyond the DEL.
 	owners map[guard.NetworkPrefix]guard.Owner
+	// machines are the last policy.Input.MachineAddresses.
+	machines map[types.NamespacedName][]netip.Addr
 	// services are those of state.Snapshot.ServicePrefixes, which takes 10 ms if they are thousands.
 	services []netip.Prefix
 	// hasParents: guarded containers are on parents. cleaned: the maps have no stale entries since the last guarded container ended.
@@ -395,6 +397,7 @@ func (t *Task) enforce(ctx context.Context, now *state.Snapshot, h *rtnl.Handle,
 	if err := errors.Join(errs...); err != nil || pending {
 		return errors.Join(err, openErr)
 	}
+	t.setMachines(networks, attachments, pods)
 	release := holdSets(networks)
 	tables, isolated, found := t.compile(networks)
 	var g *guard.Guard

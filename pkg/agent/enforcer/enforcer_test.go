@@ -55,6 +55,7 @@ type source struct {
 	policies map[string][]*networkingv1.NetworkPolicy
 	cluster  []*cnp.ClusterNetworkPolicy // of all networks
 	pods     map[string][]policy.Pod
+	detached []policy.Pod     // of all networks, without attachments
 	sets     *policy.SetStore // nil: there are no other hosts
 	err      error            // of Pods
 	warned   map[string]bool  // namespaces of invalid policies
@@ -95,7 +96,7 @@ func (s *source) Input(network string, primary bool) (policy.Input, error) {
 	if !primary {
 		key += ", secondary"
 	}
-	return policy.Input{Network: network, Policies: s.policies[key], ClusterPolicies: s.cluster, Pods: s.pods[network],
+	return policy.Input{Network: network, Policies: s.policies[key], ClusterPolicies: s.cluster, Pods: slices.Concat(s.pods[network], s.detached),
 		Namespaces: map[string]map[string]string{"default": nil}, Sets: s.sets, PlainHost: s.sets == nil}, nil
 }
 

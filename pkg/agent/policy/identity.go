@@ -43,7 +43,7 @@ func (t trie) at(p netip.Prefix) *change {
 	return c
 }
 
-// place adds the prefixes of a peer. pods are the local ones, and local their addresses.
+// place adds the prefixes of a peer. pods are the local ones, and local the addresses that only they have.
 func (t trie) place(p *peer, pods *Resolver, local map[netip.Addr]bool, sources map[netip.Addr][]netip.Addr) {
 	index := uint32(p.index)
 	enter := func(prefix netip.Prefix, port uint16) {

@@ -103,6 +103,9 @@ type Input struct {
 	Namespaces map[string]map[string]string
 	// Pods of this node. Omit those that have ended, because other pods may have their addresses by now.
 	Pods []Pod
+	// MachineAddresses are those of Pods that a virtual machine uses. In a live migration, a pod of another node has them, too, and
+	// may keep them. So they are in the sets that select either pod, as on all other nodes, and never in Output.Unselected.
+	MachineAddresses map[types.NamespacedName][]netip.Addr
 	// Sets has the pods of other nodes, and the nodes. If it is nil, no set is known.
 	Sets *SetStore
 	// Serves may be nil. Else only the pods of the namespaces for which it is true get endpoints; the others are just peers.
@@ -267,7 +270,7 @@ func (c *Compiler) compile(in Input, counted census) (Output, []*PolicyError) {
 	invalid = append(invalid, errs...)
 	local := NewResolver(in.Namespaces, in.Pods)
 	selected, used := selectLocal(in, local, specs, cluster)
-	addresses := local.addresses()
+	addresses := local.addresses(in.MachineAddresses)
 	names := markUnknown(in, used)
 	for _, s := range cluster {
 		s.denyUnknown(used)

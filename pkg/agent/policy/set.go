@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"k8s.io/apimachinery/pkg/labels"
+	"k8s.io/apimachinery/pkg/types"
 )
 
 // Set describes an address set: the addresses of the pods or nodes that a peer selects.
@@ -128,8 +129,8 @@ func (r *Resolver) selected(s *Set) iter.Seq[int] {
 	}
 }
 
-// addresses returns those of all pods, on all networks.
-func (r *Resolver) addresses() map[netip.Addr]bool {
+// addresses returns those of all pods, on all networks, but for some of each pod.
+func (r *Resolver) addresses(except map[types.NamespacedName][]netip.Addr) map[netip.Addr]bool {
 	out := make(map[netip.Addr]bool)
 	for _, pod := range r.pods {
 		addrs := slices.Clone(pod.Addresses)
@@ -137,7 +138,9 @@ func (r *Resolver) addresses() map[netip.Addr]bool {
 			addrs = append(addrs, secondary...)
 		}
 		for _, addr := range addrs {
-			out[addr.Unmap()] = true
+			if !slices.Contains(except[pod.Name], addr.Unmap()) {
+				out[addr.Unmap()] = true
+			}
 		}
 	}
 	return out
