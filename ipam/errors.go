@@ -171,8 +171,8 @@ type QuotaError struct {
 }
 
 func (e *QuotaError) Error() string {
-	return fmt.Sprintf("namespace %q has %d addresses of pool %q, and may have %d; delete pods of the namespace, or raise spec.quota.perNamespace of the pool",
-		e.Namespace, e.Used, e.Pool, e.Quota)
+	return fmt.Sprintf("namespace %q has %d addresses of pool %q, and may have %d; reserved addresses count, too; delete pods, "+
+		"StatefulSets or virtual machines of the namespace, or raise spec.quota.perNamespace of the pool", e.Namespace, e.Used, e.Pool, e.Quota)
 }
 
 // CNICode asks the runtime to try again later.

@@ -47,8 +47,8 @@ type AllocateRequest struct {
 	NetworkRevision string
 	// VLAN that the attachment is in; 0 for none. It has to be that of the pool, if the pool has one.
 	VLAN int
-	// UsedElsewhere is how many addresses of the pool the namespace of Owner has on other nodes; nil until the client has
-	// asked the agent.
+	// UsedElsewhere is how many addresses of the pool the namespace of Owner has reserved, or uses on other nodes; or
+	// AlreadyReserved. It is nil until the client has asked the agent.
 	UsedElsewhere *int
 	// AgentAsked: the client has already asked the agent for this request, whether or not the agent answered.
 	AgentAsked bool

@@ -6,6 +6,7 @@ import (
 	"math/rand/v2"
 	"net/netip"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -93,7 +94,9 @@ type promise struct {
 	node  datastore.NodeID
 	until time.Time
 	block netip.Prefix
-	pod   string
+	// pod is an ipam.Applicant.Owner. reserves: the ledger of the node will not count its addresses.
+	pod      string
+	reserves bool
 }
 
 type poolIndex struct {
@@ -103,8 +106,9 @@ type poolIndex struct {
 	// blocksOf counts the blocks of each node, and lengths those of each family and length.
 	blocksOf counter[datastore.NodeID]
 	lengths  counter[length]
-	// used counts the addresses that are InUse: by namespace, and by namespace and node.
-	used counter[user]
+	// used counts the addresses of each namespace, and on each node those of them that are not reserved. reserved counts the others.
+	used     counter[user]
+	reserved counter[ipam.Applicant]
 
 	promised        map[netip.Prefix]*promise
 	promisedLengths counter[length]
@@ -156,6 +160,7 @@ func (x *Index) pool(name string) *poolIndex {
 		x.pools[name] = &poolIndex{
 			nodes: make(map[netip.Prefix]datastore.NodeID), idle: make(map[netip.Prefix]*datastore.BlockSpec),
 			blocksOf: make(counter[datastore.NodeID]), lengths: make(counter[length]), used: make(counter[user]),
+			reserved: make(counter[ipam.Applicant]),
 			promised: make(map[netip.Prefix]*promise), promisedLengths: make(counter[length]),
 			admitted: make(map[string]map[string]*promise), surveys: make(map[string]*survey),
 		}
@@ -178,9 +183,8 @@ func (x *Index) Update(old, updated datastore.Block) {
 		in.count(b, 1)
 		in.nodes[b.CIDR] = b.Node
 		in.end(in.promised[b.CIDR])
-		if b.InUse {
-			in.end(in.admitted[ipam.NamespaceOf(b.Owner)][b.Owner])
-		} else {
+		in.end(in.admitted[b.QuotaNamespace()][b.Owner])
+		if !b.InUse {
 			in.idle[b.CIDR] = new(b)
 		}
 	}
@@ -189,13 +193,17 @@ func (x *Index) Update(old, updated datastore.Block) {
 
 func (in *poolIndex) count(b datastore.BlockSpec, n int) {
 	in.lengths.add(lengthOf(b.CIDR), n)
-	if b.Node == "" {
+	if b.Node != "" {
+		in.blocksOf.add(b.Node, n)
+	}
+	namespace := b.QuotaNamespace()
+	if namespace == "" {
 		return
 	}
-	in.blocksOf.add(b.Node, n)
-	if namespace := ipam.NamespaceOf(b.Owner); b.InUse && namespace != "" {
-		in.used.add(user{namespace, ""}, n)
+	if in.used.add(user{namespace, ""}, n); b.Reservation.IsZero() {
 		in.used.add(user{namespace, b.Node}, n)
+	} else {
+		in.reserved.add(ipam.Applicant{Owner: b.Owner, Interface: b.Reservation.Interface}, n)
 	}
 }
 
@@ -215,7 +223,11 @@ func (x *Index) promise(now time.Time, p promise) {
 	}
 	in, namespace := x.pool(p.pool), ipam.NamespaceOf(p.pod)
 	earlier := cmp.Or(in.promised[p.block], in.admitted[namespace][p.pod])
-	if x.promisesOf[p.node] >= maxPromises || earlier != nil && earlier.node == p.node {
+	if earlier != nil && earlier.node == p.node {
+		earlier.reserves = p.reserves
+		return
+	}
+	if x.promisesOf[p.node] >= maxPromises {
 		return
 	}
 	p.until = now.Add(promiseTime)
@@ -264,26 +276,39 @@ func (x *Index) expire(now time.Time) {
 	}
 }
 
-// UsedElsewhere returns how many addresses the namespace of a pod has on other nodes, with those of pods that are starting
-// there. If the quota has room for the pod, it counts as starting on node from now on.
-func (x *Index) UsedElsewhere(now time.Time, node datastore.NodeID, p ipam.Pool, pod string) int {
+// UsedElsewhere returns ipam.AllocateRequest.UsedElsewhere for a node, with the addresses of pods that are starting. If the quota
+// has room for the applicant, it counts as starting on node from now on.
+func (x *Index) UsedElsewhere(now time.Time, node datastore.NodeID, p ipam.Pool, a ipam.Applicant) int {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	x.expire(now)
-	in, namespace := x.pool(p.Name), ipam.NamespaceOf(pod)
+	in, namespace := x.pool(p.Name), ipam.NamespaceOf(a.Owner)
+	if in.reserved[a] > 0 {
+		return ipam.AlreadyReserved
+	}
 	all, here := in.used[user{namespace, ""}], in.used[user{namespace, node}]
 	for _, other := range in.admitted[namespace] {
-		if other.pod == pod {
+		if other.pod == a.Owner {
 			continue
 		}
-		if all += len(p.RangeSets); other.node == node {
+		if all += len(p.RangeSets); other.node == node && !other.reserves {
 			here += len(p.RangeSets)
 		}
 	}
 	if all+len(p.RangeSets) <= p.NamespaceQuota {
-		x.promise(now, promise{pool: p.Name, node: node, pod: pod})
+		isPod := strings.Count(a.Owner, "/") == 1 // other owners reserve in any pool
+		x.promise(now, promise{pool: p.Name, node: node, pod: a.Owner, reserves: a.Interface != "" && (p.Sticky || !isPod)})
 	}
 	return all - here
+}
+
+// UsedElsewhere is Index.UsedElsewhere from the records of the applicant's namespace, without the pods that are starting.
+func UsedElsewhere(records []datastore.Block, node datastore.NodeID, pool string, a ipam.Applicant) int {
+	var x Index
+	for _, r := range records {
+		x.Update(datastore.Block{}, r)
+	}
+	return x.UsedElsewhere(time.Time{}, node, ipam.Pool{Name: pool}, a)
 }
 
 // Hint answers the question of a node. p has the ranges of all nodes. The error says that it lacks some of the question.

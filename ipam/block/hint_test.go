@@ -266,11 +266,11 @@ func TestBrokenPromises(t *testing.T) {
 				if _, err := x.Hint(now, "captured", c.pool, hostile); err != nil {
 					t.Fatal(err)
 				}
-				x.UsedElsewhere(now, "captured", c.pool.Pool, fmt.Sprint("victim/", i))
+				x.UsedElsewhere(now, "captured", c.pool.Pool, ipam.Applicant{Owner: fmt.Sprint("victim/", i)})
 			}
 			node := datastore.NodeID(fmt.Sprint("n", second))
 			h, err := x.Hint(now, node, c.pool, honest)
-			if err != nil || !h.Free.IsValid() || x.UsedElsewhere(now, node, c.pool.Pool, "victim/web") > 0 {
+			if err != nil || !h.Free.IsValid() || x.UsedElsewhere(now, node, c.pool.Pool, ipam.Applicant{Owner: "victim/web"}) > 0 {
 				refused++
 			}
 		}
@@ -280,16 +280,42 @@ func TestBrokenPromises(t *testing.T) {
 	}
 }
 
-// TestReservationsOutsideQuota: the quota of a namespace counts the addresses that are in use, and not those that are only reserved.
-func TestReservationsOutsideQuota(t *testing.T) {
-	c := newCluster(t, 0, "quota: {perNamespace: 10}", "10.5.0.0/24")
+// TestReservationsInQuota: the quota of a namespace counts the reservations of owners that do not run, and those that are being
+// made on the same node. It refuses no owner its own.
+func TestReservationsInQuota(t *testing.T) {
+	c := newCluster(t, 0, "quota: {perNamespace: 6}", "10.5.0.0/24")
 	var x Index
-	for i, node := range []datastore.NodeID{"n2", "", ""} {
-		x.Update(datastore.Block{}, datastore.Block{BlockSpec: datastore.BlockSpec{PoolName: "lan", Node: node, InUse: node != "",
-			CIDR: netip.MustParsePrefix(fmt.Sprintf("10.5.0.%d/32", i+2)), Owner: fmt.Sprint("shop/db-", i),
-			Reservation: ipam.Reservation{Kind: ipam.OwnerStatefulSet, Interface: "eth0"}}})
+	var records []datastore.Block
+	add := func(owner string, kind ipam.OwnerKind, node datastore.NodeID, inUse bool) {
+		b := datastore.Block{BlockSpec: datastore.BlockSpec{PoolName: "lan", Node: node, InUse: inUse, Owner: owner,
+			CIDR: netip.MustParsePrefix(fmt.Sprintf("10.5.0.%d/32", len(records)+2))}}
+		if kind != "" {
+			b.Reservation = ipam.Reservation{Kind: kind, Interface: "net1"}
+		}
+		records = append(records, b)
+		x.Update(datastore.Block{}, b)
 	}
-	if n := x.UsedElsewhere(c.now, "n1", c.pool.Pool, "shop/db-3"); n != 1 {
-		t.Errorf("%d addresses count", n)
+	want := func(owner, name string, want int) {
+		t.Helper()
+		if n := x.UsedElsewhere(c.now, "n1", c.pool.Pool, ipam.Applicant{Owner: owner, Interface: name}); n != want {
+			t.Errorf("%s of %s: %d addresses count, want %d", name, owner, n, want)
+		}
 	}
+	add("shop/db-0", ipam.OwnerStatefulSet, "", false)
+	add("shop/vm/stopped", ipam.OwnerVirtualMachine, "", false)
+	add("shop/vm/here", ipam.OwnerVirtualMachine, "n1", true)
+	add("shop/here", "", "n1", true) // the ledger counts it
+	add("shop/ended", "", "n2", false)
+	add("other/vm/stopped", ipam.OwnerVirtualMachine, "", false)
+	if n := UsedElsewhere(records, "n1", "lan", ipam.Applicant{Owner: "shop/web"}); n != 3 {
+		t.Errorf("without a controller, %d addresses count", n)
+	}
+	want("shop/vm/a", "net1", 3)
+	want("shop/vm/b", "net1", 4)
+	want("shop/vm/c", "net1", 5)
+	add("shop/vm/a", ipam.OwnerVirtualMachine, "n1", false)
+	want("shop/vm/c", "net1", 5)
+	want("shop/vm/stopped", "net1", ipam.AlreadyReserved)
+	want("shop/vm/stopped", "net2", 5)
+	want("shop/db-0", "", 5)
 }

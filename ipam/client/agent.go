@@ -84,12 +84,11 @@ type Claim struct {
 	Fallback bool `json:"fallback,omitempty"`
 }
 
-// Count asks how many addresses of a cluster pool the pods of a namespace use on other nodes, before one more gets some.
+// Count asks for ipam.AllocateRequest.UsedElsewhere, before a pod gets addresses of a cluster pool.
 type Count struct {
 	// Pool is the name of the pool.
 	Pool string `json:"pool"`
-	// Pod is namespace/name.
-	Pod string `json:"pod"`
+	ipam.Applicant
 }
 
 // Choice is the cluster pool from which a Kubernetes pod gets its address in a network: that of the network, unless an annotation names

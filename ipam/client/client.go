@@ -119,7 +119,7 @@ func (c *Client) allocate(ctx context.Context, req ipam.AllocateRequest) (ipam.A
 				return a, fmt.Errorf("%w; %w", err, why)
 			}
 			if kind == "" {
-				req.Name = ""
+				req.Name, req.UsedElsewhere = "", nil // a reservation of that name is not its own
 				continue
 			}
 		}
@@ -151,11 +151,15 @@ func (c *Client) allocate(ctx context.Context, req ipam.AllocateRequest) (ipam.A
 	}
 }
 
-// usedElsewhere asks the agent how many addresses the namespace of a pod has on other nodes. With an error, the number is 0.
+// usedElsewhere asks the agent for ipam.AllocateRequest.UsedElsewhere. With an error, the number is 0.
 func (c *Client) usedElsewhere(ctx context.Context, req ipam.AllocateRequest) (*int, error) {
 	ctx, cancel := context.WithTimeout(ctx, readyTimeout)
 	defer cancel()
-	r, err := c.request(ctx, Request{Count: &Count{Pool: req.ClusterPool, Pod: req.Owner}})
+	q := Count{Pool: req.ClusterPool, Applicant: ipam.Applicant{Owner: req.Owner}}
+	if req.Name != "" {
+		q.Applicant = ipam.Applicant{Owner: req.Name, Interface: req.Attachment.IfName}
+	}
+	r, err := c.request(ctx, Request{Count: &q})
 	return &r.Count, err
 }
 

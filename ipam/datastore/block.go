@@ -56,6 +56,15 @@ type BlockSpec struct {
 	ReleaseRequestedAt time.Time `json:"releaseRequestedAt,omitzero"`
 }
 
+// QuotaNamespace returns the namespace for whose quota the block counts: that of the pod that uses it, or of the owner for which it
+// is reserved. It is "" for none.
+func (b BlockSpec) QuotaNamespace() string {
+	if b.Reservation.IsZero() && !b.InUse {
+		return ""
+	}
+	return ipam.NamespaceOf(b.Owner)
+}
+
 // BlockName returns the name of the object of a block: the name of the pool, a dash and the address, and the prefix length
 // if the block has several addresses. Examples are lan-192.0.2.5, pods-10.5.0.64-26 and
 // lan-2001-0db8-0000-0000-0000-0000-0000-0005: a name of Kubernetes has no colon, and does not end with a dash.

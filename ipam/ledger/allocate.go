@@ -130,7 +130,8 @@ func (t *tx) allocate(req ipam.AllocateRequest) (out ipam.Allocation, err error)
 }
 
 // checkQuota fails if the namespace of a pod would have more addresses than its pool allows. The addresses of this node are
-// counted in the transaction that allocates, so its own ADDs never exceed the quota together.
+// counted in the transaction that allocates, so its own ADDs never exceed the quota together. Reserved ones are in
+// req.UsedElsewhere, since the datastore has a reservation before the ledger, unless the agent could not count.
 func (t *tx) checkQuota(req ipam.AllocateRequest) error {
 	p, namespace := req.Pool, ipam.NamespaceOf(req.Owner)
 	if p.NamespaceQuota == 0 || namespace == "" {
@@ -139,14 +140,21 @@ func (t *tx) checkQuota(req ipam.AllocateRequest) error {
 	if req.UsedElsewhere == nil {
 		return ipam.ErrNotCounted
 	}
-	used, prefix := *req.UsedElsewhere, join(p.Tenant)
+	if *req.UsedElsewhere == ipam.AlreadyReserved {
+		return nil
+	}
+	used, reserved, prefix := 0, 0, join(p.Tenant)
 	err := scanRecords(t, bucketAddress, prefix, prefix, func(r ipam.AddressRecord) (bool, error) {
-		if r.State == ipam.Allocated && ipam.NamespaceOf(r.Owner) == namespace && countsFor(p, r, claimedBlock{}) {
+		switch {
+		case r.State != ipam.Allocated || ipam.NamespaceOf(r.Owner) != namespace || !countsFor(p, r, claimedBlock{}):
+		case r.Reservation.IsZero():
 			used++
+		default:
+			reserved++
 		}
 		return true, nil
 	})
-	if err == nil && used+len(p.RangeSets) > p.NamespaceQuota {
+	if used += max(reserved, *req.UsedElsewhere); err == nil && used+len(p.RangeSets) > p.NamespaceQuota {
 		err = &ipam.QuotaError{Pool: p.Name, Namespace: namespace, Used: used, Quota: p.NamespaceQuota}
 	}
 	return err

@@ -61,6 +61,7 @@ func TestNamespaceQuota(t *testing.T) {
 	}{
 		{"a", "shop/a", 2, false}, {"b", "shop/b", 2, true}, {"a", "shop/a", 9, false}, {"b", "shop/b", 1, false},
 		{"c", "shop/c", 0, false}, {"d", "shop/d", 0, true}, {"d", "shop2/d", 0, false}, {"e", "no-pod", 9, false},
+		{"f", "shop/f", ipam.AlreadyReserved, false},
 	} {
 		_, err := s.try(step.id, ownedBy(step.owner), func(r *ipam.AllocateRequest) { r.UsedElsewhere = &step.elsewhere })
 		if errors.As(err, new(*ipam.QuotaError)) != step.refused || err != nil && !step.refused {

@@ -97,7 +97,7 @@ func quotaExcess(p datastore.Pool, blocks []datastore.Block) string {
 	total, byNamespace := uint64(0), make(map[string]int32)
 	for _, b := range blocks {
 		total = min(total+datastore.Size(b.CIDR), 1<<62)
-		if namespace := ipam.NamespaceOf(b.Owner); b.InUse && b.Node != "" && namespace != "" {
+		if namespace := b.QuotaNamespace(); namespace != "" {
 			byNamespace[namespace]++
 		}
 	}

@@ -20,20 +20,20 @@ import (
 
 const (
 	freeBlock     stream.Method[block.Question, block.Hint] = "free-block"
-	usedElsewhere stream.Method[pod, int]                   = "used-elsewhere"
+	usedElsewhere stream.Method[applicant, int]             = "used-elsewhere"
 
 	// timeout is how long an agent waits for an answer.
 	timeout = 2 * time.Second
 	// maxCalls is how many of the calls of a connection are for hints.
 	maxCalls = 8
-	// maxPodName is the length of "namespace/name" in Kubernetes.
-	maxPodName = 63 + 1 + 253
+	// maxOwner is the length of "namespace/ipamclaim/name" in Kubernetes.
+	maxOwner = 63 + len("/ipamclaim/") + 253
 )
 
-// pod is about to get addresses of a pool.
-type pod struct {
+// applicant is about to get addresses of a pool.
+type applicant struct {
 	Pool string `json:"pool"`
-	Name string `json:"name"`
+	ipam.Applicant
 }
 
 type server struct {
@@ -67,15 +67,15 @@ func (s *server) hint(node datastore.NodeID, q block.Question) (block.Hint, erro
 	return s.index.Hint(time.Now(), node, p, q)
 }
 
-func (s *server) usedElsewhere(node datastore.NodeID, q pod) (int, error) {
-	if len(q.Name) > maxPodName || ipam.NamespaceOf(q.Name) == "" {
-		return 0, fmt.Errorf("%.40q is not the name of a pod", q.Name)
+func (s *server) usedElsewhere(node datastore.NodeID, q applicant) (int, error) {
+	if len(q.Owner) > maxOwner || ipam.NamespaceOf(q.Owner) == "" {
+		return 0, fmt.Errorf("%.40q is not the name of a pod", q.Owner)
 	}
 	p, err := s.pool(q.Pool)
 	if err != nil {
 		return 0, err
 	}
-	return s.index.UsedElsewhere(time.Now(), node, p.Pool, q.Name), nil
+	return s.index.UsedElsewhere(time.Now(), node, p.Pool, q.Applicant), nil
 }
 
 func (s *server) pool(name string) (block.Pool, error) {
@@ -104,9 +104,9 @@ func (c *Client) Hint(ctx context.Context, q block.Question) (block.Hint, error)
 	return call(ctx, c, freeBlock, q)
 }
 
-// UsedElsewhere returns how many addresses of a pool the namespace of a pod has on other nodes.
-func (c *Client) UsedElsewhere(ctx context.Context, pool, name string) (int, error) {
-	return call(ctx, c, usedElsewhere, pod{pool, name})
+// UsedElsewhere is block.Index.UsedElsewhere.
+func (c *Client) UsedElsewhere(ctx context.Context, pool string, a ipam.Applicant) (int, error) {
+	return call(ctx, c, usedElsewhere, applicant{pool, a})
 }
 
 func call[Q, M any](ctx context.Context, c *Client, m stream.Method[Q, M], q Q) (answer M, err error) {

@@ -121,7 +121,7 @@ func (n *node) add(t *testing.T, pool, container string) (netip.Addr, error) {
 	for {
 		a, err := n.Ledger.Allocate(t.Context(), req)
 		if errors.Is(err, ipam.ErrNotCounted) {
-			used, err := n.Count(t.Context(), client.Count{Pool: pool, Pod: container})
+			used, err := n.Count(t.Context(), client.Count{Pool: pool, Applicant: ipam.Applicant{Owner: container}})
 			if req.UsedElsewhere = &used; err != nil {
 				return netip.Addr{}, err
 			}

@@ -200,11 +200,11 @@ func TestNamespaceQuotaAtOnce(t *testing.T) {
 	r := startReplica(t, db)
 	nodes := []*node{r.join(t, db, "n1", pool), r.join(t, db, "n2", pool), r.join(t, db, "n3", pool)}
 	for i, n := range nodes {
-		if used, err := n.Count(t.Context(), client.Count{Pool: "lan", Pod: fmt.Sprint("shop/web-", i)}); used != i || err != nil {
+		if used, err := n.Count(t.Context(), client.Count{Pool: "lan", Applicant: ipam.Applicant{Owner: fmt.Sprint("shop/web-", i)}}); used != i || err != nil {
 			t.Errorf("%s is told that other nodes have %d addresses, want %d: %v", n.Node, used, i, err)
 		}
 	}
-	if _, err := nodes[0].hints.UsedElsewhere(t.Context(), "lan", "shop/"+strings.Repeat("x", 1000)); err == nil {
+	if _, err := nodes[0].hints.UsedElsewhere(t.Context(), "lan", ipam.Applicant{Owner: "shop/" + strings.Repeat("x", 1000)}); err == nil {
 		t.Error("a node can make the controller keep names of any length")
 	}
 }

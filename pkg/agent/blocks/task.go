@@ -440,23 +440,18 @@ func (t *Task) claim(ctx context.Context, q client.Claim, awaits netip.Addr) err
 }
 
 // Count implements server.Counter.
-func (t *Task) Count(ctx context.Context, q client.Count) (n int, err error) {
+func (t *Task) Count(ctx context.Context, q client.Count) (int, error) {
 	if t.isAway() {
 		return 0, fmt.Errorf("not connected to the datastore: %w", t.Err())
 	}
-	if n, err := t.hints.UsedElsewhere(ctx, q.Pool, q.Pod); err == nil {
+	if n, err := t.hints.UsedElsewhere(ctx, q.Pool, q.Applicant); err == nil {
 		return n, nil
 	}
-	all, err := t.Client.Blocks(ctx, datastore.Selector{Namespace: ipam.NamespaceOf(q.Pod)})
+	all, err := t.Client.Blocks(ctx, datastore.Selector{Namespace: ipam.NamespaceOf(q.Owner)})
 	if invalid := (*datastore.InvalidObject)(nil); errors.As(err, &invalid) {
 		err = nil
 	}
-	for _, b := range all {
-		if b.PoolName == q.Pool && b.InUse && b.Node != t.Node {
-			n++
-		}
-	}
-	return n, err
+	return block.UsedElsewhere(all, t.Node, q.Pool, q.Applicant), err
 }
 
 // checkRequested refuses addresses of nodes, if the pool has no tenant, and addresses in the ranges of other pools, which another node may

@@ -989,7 +989,7 @@ spec:
                 properties:
                   perNamespace:
                     description: |-
-                      PerNamespace is how many addresses of both families the running pods of one namespace may have, on all nodes
+                      PerNamespace is how many addresses of both families one namespace may use or have reserved, on all nodes
                       together. Pods that start on different nodes at the same moment may exceed it. It needs a Flat pool without blockSize.
                     format: int32
                     minimum: 1

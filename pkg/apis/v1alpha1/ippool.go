@@ -273,7 +273,7 @@ type Quota struct {
 	// +optional
 	Total int64 `json:"total,omitempty"`
 
-	// PerNamespace is how many addresses of both families the running pods of one namespace may have, on all nodes
+	// PerNamespace is how many addresses of both families one namespace may use or have reserved, on all nodes
 	// together. Pods that start on different nodes at the same moment may exceed it. It needs a Flat pool without blockSize.
 	// +kubebuilder:validation:Minimum=1
 	// +optional
