@@ -363,7 +363,7 @@ manifest: ## conf/kubernetes/underlay.yaml, scheduling.yaml and crds/npwg.yaml, 
 		--api-versions admissionregistration.k8s.io/v1/MutatingAdmissionPolicy)
 	# Prints the objects whose template matches an expression of awk.
 	objects() { awk '/^---$$/ { next } /^# Source: / { wanted = '"$$1"'; if (wanted) print "---" } wanted' <<<"$$chart"; }
-	npwg='/\/(multinetworkpolicies|networkattachmentdefinitions).yaml$$/'
+	npwg='/\/(ipamclaims|multinetworkpolicies|networkattachmentdefinitions).yaml$$/'
 	{
 		echo '# The Helm chart with its defaults, by `make manifest`. The definitions of the resources are in crds.'
 		printf 'apiVersion: v1\nkind: Namespace\nmetadata:\n  name: underlay\n  labels: {pod-security.kubernetes.io/enforce: privileged}\n'

@@ -36,6 +36,9 @@ const (
 	OwnerName OwnerKind = "Name"
 )
 
+// AlwaysReserves reports whether such an owner reserves its addresses also in a cluster pool that is not sticky.
+func (k OwnerKind) AlwaysReserves() bool { return k == OwnerVirtualMachine || k == OwnerIPAMClaim }
+
 // ReservedReason returns AddressInUseError.Reason for an address that is reserved for another owner.
 func ReservedReason(owner string, a fmt.Stringer) string {
 	return fmt.Sprintf("reserved for %s; to free it: underlayctl address release %s", owner, a)

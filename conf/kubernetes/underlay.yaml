@@ -134,13 +134,25 @@ rules:
     resources: [customresourcedefinitions]
     resourceNames:
       - clusternetworkpolicies.policy.networking.k8s.io
+      - ipamclaims.k8s.cni.cncf.io
       - multi-networkpolicies.k8s.cni.cncf.io
       - network-attachment-definitions.k8s.cni.cncf.io
+      - virtualmachineinstances.kubevirt.io
+      - virtualmachines.kubevirt.io
     verbs: [list, watch]
-  # It frees the addresses that are reserved for ordinals which no longer exist.
+  # It frees the addresses that are reserved for owners which no longer exist.
   - apiGroups: [apps]
     resources: [statefulsets]
     verbs: [get, list, watch]
+  - apiGroups: [kubevirt.io]
+    resources: [virtualmachines, virtualmachineinstances]
+    verbs: [get, list, watch]
+  - apiGroups: [k8s.cni.cncf.io]
+    resources: [ipamclaims]
+    verbs: [get, list, watch]
+  - apiGroups: [k8s.cni.cncf.io]
+    resources: [ipamclaims/status]
+    verbs: [patch]
   # It publishes the addresses of all Services for the agents, and its own.
   - apiGroups: [""]
     resources: [services]
@@ -167,7 +179,7 @@ rules:
     resources: [ippools, networks, ipblocks, nodeendpoints, nodestates, bgpconfigurations, serviceaddresssets, controllersets]
     verbs: [get, list, watch]
   - apiGroups: [k8s.cni.cncf.io]
-    resources: [network-attachment-definitions, multi-networkpolicies]
+    resources: [network-attachment-definitions, multi-networkpolicies, ipamclaims]
     verbs: [get, list, watch]
 ---
 # Source: underlay/templates/rbac.yaml

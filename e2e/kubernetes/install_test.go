@@ -236,7 +236,7 @@ func TestUninstall(t *testing.T) {
 
 	c.script(commands(t, "conf/docs/operations/kubernetes.md", "These commands delete what is left, with all pools, networks, and NetworkAttachmentDefinitions that have this label:", "sh"))
 	left := strings.Fields(c.kubectl("get", "-f", "../../conf/kubernetes/crds", "-f", "../../conf/kubernetes/underlay.yaml", "--ignore-not-found", "-o", "name"))
-	if len(left) != 2 || !strings.Contains(left[0], "multi-networkpolicies") || !strings.Contains(left[1], "network-attachment-definitions") {
+	if len(left) != 3 || slices.ContainsFunc(left, func(name string) bool { return !strings.HasSuffix(name, ".k8s.cni.cncf.io") }) {
 		t.Errorf("the cluster still has %q", left)
 	}
 }

@@ -27,7 +27,7 @@ var layers = []struct {
 	{"pkg/cmd/underlayd", []string{"pkg/agent", "pkg/agent/api"}, "a main"},
 	{"pkg/cmd/underlay-controller", []string{"pkg/addressset", "pkg/controller", "pkg/controller/kube", "pkg/hints", "pkg/ownblocks", "pkg/poolblocks", "pkg/stream", "ipam/datastore", "ipam/datastore/kubernetes"}, "a main"},
 	{"pkg/controller", []string{"ipam", "ipam/block", "ipam/datastore"}, "what runs once in a cluster, with any datastore"},
-	{"pkg/controller/kube", []string{"pkg/addressset", "pkg/agent/policy", "pkg/informer", "pkg/kubepolicy", "pkg/kubevirt", "pkg/controller", "pkg/netconf", "ipam/datastore"}, "the part of the controller that the agent does not link"},
+	{"pkg/controller/kube", []string{"pkg/addressset", "pkg/agent/policy", "pkg/informer", "pkg/kubepolicy", "pkg/kubevirt", "pkg/controller", "pkg/netconf", "ipam", "ipam/datastore"}, "the part of the controller that the agent does not link"},
 	{"pkg/agent", []string{"pkg/addressset", "pkg/agent/policy", "pkg/informer", "pkg/kubepolicy", "pkg/kubevirt", "pkg/agent/api", "ipam", "ipam/block", "ipam/client", "ipam/datastore", "ipam/datastore/etcd", "ipam/datastore/kubernetes", "ipam/ledger", "pkg/acd",
 		"pkg/attachment", "pkg/controller", "pkg/dhcp", "pkg/guard", "pkg/hints", "pkg/link", "pkg/netconf", "pkg/netns", "pkg/nftables", "pkg/ownblocks", "pkg/poolblocks", "pkg/reconciler", "pkg/routetable", "pkg/rtnl", "pkg/stream", "pkg/vxlan"},
 		"the agent claims blocks and keeps the host's network as the datastore says"},

@@ -399,6 +399,9 @@ func TestKubernetesRights(t *testing.T) {
 			"[policy.networking.k8s.io] [clusternetworkpolicies] [list watch]",
 			"[apiextensions.k8s.io] [customresourcedefinitions] [list watch]",
 			"[apps] [statefulsets] [get list watch]",
+			"[kubevirt.io] [virtualmachines virtualmachineinstances] [get list watch]",
+			"[k8s.cni.cncf.io] [ipamclaims] [get list watch]",
+			"[k8s.cni.cncf.io] [ipamclaims/status] [patch]",
 			"[] [services] [list watch]",
 			"[networking.k8s.io] [servicecidrs] [list watch]",
 			"[underlay-cni.github.io] [serviceaddresssets controllersets] [get list watch create update]",
@@ -411,7 +414,7 @@ func TestKubernetesRights(t *testing.T) {
 		},
 		"ClusterRole underlay-view": {
 			"[underlay-cni.github.io] [ippools networks ipblocks nodeendpoints nodestates bgpconfigurations serviceaddresssets controllersets] [get list watch]",
-			"[k8s.cni.cncf.io] [network-attachment-definitions multi-networkpolicies] [get list watch]",
+			"[k8s.cni.cncf.io] [network-attachment-definitions multi-networkpolicies ipamclaims] [get list watch]",
 		},
 		"ClusterRole underlay-edit": {
 			"[k8s.cni.cncf.io] [multi-networkpolicies] [create update patch delete deletecollection]",

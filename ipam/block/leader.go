@@ -20,8 +20,8 @@ type Leader struct {
 	Datastore Datastore
 	// Pools returns the pools of the cluster by UID, without those that are being deleted.
 	Pools func() map[string]ipam.Pool
-	// OrdinalExists reports whether an owner of the kind ipam.OwnerStatefulSet exists. If it is nil, all do.
-	OrdinalExists func(ctx context.Context, owner string) (bool, error)
+	// OwnerExists reports whether the owner of a reserved block exists, unless that is an ipam.OwnerName. If it is nil, all do.
+	OwnerExists func(context.Context, datastore.Block) (bool, error)
 	// Now is the time.
 	Now func() time.Time
 
@@ -104,14 +104,14 @@ func (l *Leader) EndReservations(ctx context.Context, records []datastore.Block,
 		}
 		lasts, err := true, error(nil)
 		switch {
-		case !p.Sticky, r.Deleting, best[interfaceOf(r)].CIDR != r.CIDR:
+		case !p.Sticky && !r.Reservation.Kind.AlwaysReserves(), r.Deleting, best[interfaceOf(r)].CIDR != r.CIDR:
 			lasts = false
 		case r.Reservation.Kind == ipam.OwnerName:
 			if lasts = !elapsed(l.Now(), since, p.StickyFor); lasts {
 				next = earlier(next, since.Add(p.StickyFor))
 			}
-		case r.Reservation.Kind == ipam.OwnerStatefulSet && l.OrdinalExists != nil:
-			lasts, err = l.OrdinalExists(ctx, r.Owner)
+		case l.OwnerExists != nil:
+			lasts, err = l.OwnerExists(ctx, r)
 		}
 		if err == nil && !lasts {
 			limit--
@@ -144,7 +144,7 @@ func bestReservations(records []datastore.Block) map[ownerInterface]*datastore.B
 		if r.Reservation.IsZero() || r.Deleting || r.Node != "" && !r.InUse {
 			continue
 		}
-		if key := interfaceOf(r); best[key] == nil || compareReservations(r, *best[key]) < 0 {
+		if key := interfaceOf(r); best[key] == nil || CompareReservations(r, *best[key]) < 0 {
 			best[key] = &records[i]
 		}
 	}

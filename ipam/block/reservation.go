@@ -19,7 +19,7 @@ import (
 //   - An owner waits while another node holds its block, and never takes a free address instead.
 //
 // Compare-and-swap protects one record, and an owner's second address would be in another. So a write that arrives late, or two
-// nodes that start an owner at the same moment, may reserve a second one. Then compareReservations says which one the owner
+// nodes that start an owner at the same moment, may reserve a second one. Then CompareReservations says which one the owner
 // gets, and Leader.EndReservations deletes the other.
 
 // reserve makes sure that the ledger has, for each range set, an address that is reserved for the request. requested has an element
@@ -65,7 +65,7 @@ func (m *Manager) lookUp(ctx context.Context, p Pool, req Request) ([]datastore.
 	}
 	records, err := m.list(ctx, datastore.Selector{Pool: p.UID, Owner: req.Owner})
 	records = slices.DeleteFunc(records, func(r datastore.Block) bool { return !req.owns(r.BlockSpec) || r.Deleting && r.Node == "" })
-	slices.SortFunc(records, compareReservations)
+	slices.SortFunc(records, CompareReservations)
 	return records, err
 }
 
@@ -74,8 +74,8 @@ func (req Request) owns(b datastore.BlockSpec) bool {
 	return b.Owner == req.Owner && b.Reservation.Interface == req.Reservation.Interface
 }
 
-// compareReservations orders the blocks of one interface: first the one that it has, or had last.
-func compareReservations(a, b datastore.Block) int {
+// CompareReservations orders the blocks of one interface: first the one that it has, or had last.
+func CompareReservations(a, b datastore.Block) int {
 	rank := func(r datastore.Block) int {
 		return slices.Index([]bool{r.InUse, r.Reservation.Used && r.Node != "", r.Reservation.Used, true}, true)
 	}

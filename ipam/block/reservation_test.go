@@ -25,7 +25,7 @@ func (c *cluster) leader() *Leader {
 func (c *cluster) endReservations(exists func(owner string) bool) {
 	c.Helper()
 	l := c.leader()
-	l.OrdinalExists = func(_ context.Context, owner string) (bool, error) { return exists(owner), nil }
+	l.OwnerExists = func(_ context.Context, r datastore.Block) (bool, error) { return exists(r.Owner), nil }
 	if _, err := l.EndReservations(c.Context(), c.records(), 100); err != nil {
 		c.Error(err)
 	}

@@ -213,7 +213,7 @@ func newRunner(r *rules) *runner {
 	m.random = func(uint64) uint64 { return 0 }
 	x.l = NewLeader(store{x}, func() map[string]ipam.Pool { return map[string]ipam.Pool{testPool: pools[testPool].Pool} })
 	x.l.Now = c.Now
-	x.l.OrdinalExists = func(context.Context, string) (bool, error) { return false, nil } // see explorer.start
+	x.l.OwnerExists = func(context.Context, datastore.Block) (bool, error) { return false, nil } // see explorer.start
 	x.m = m
 	return x
 }

@@ -127,6 +127,19 @@ func (x *Index) SetPod(namespace, name string, pod *kubepolicy.Pod) {
 	}
 }
 
+// PodWith returns the name of the pod of a node and a namespace that has an address on a secondary network; "" if none has.
+func (x *Index) PodWith(node, namespace string, addr netip.Addr) (name string) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	has := func(i kubepolicy.Interface) bool { return slices.Contains(i.Addresses, addr) }
+	for pod := range x.onNode[node] {
+		if pod.Name.Namespace == namespace && slices.ContainsFunc(pod.Interfaces, has) {
+			name = max(name, pod.Name.Name) // the same at each call, while a pod that is gone still lists it
+		}
+	}
+	return name
+}
+
 // SetNamespace records the labels of a namespace, or that it was deleted.
 func (x *Index) SetNamespace(name string, labels map[string]string, exists bool) {
 	x.mu.Lock()

@@ -52,9 +52,12 @@ type Kubernetes interface {
 	SeemsOff(datastore.NodeID) bool
 	// IsOff reports whether a node is known to be switched off, so that no container uses its addresses.
 	IsOff(context.Context, datastore.NodeID) (bool, error)
-	// OrdinalExists reports whether a StatefulSet has the ordinal of a pod, namespace/name. In doubt, it does.
-	OrdinalExists(ctx context.Context, pod string) (bool, error)
-	// SeemsOrdinal is OrdinalExists from a cache, which may be out of date. known is false until that has all StatefulSets.
+	// OwnerExists reports whether the owner of a reserved block exists. In doubt, it does.
+	OwnerExists(context.Context, datastore.Block) (bool, error)
+	// SetClaims has the status of IPAMClaims written. claims has all that have addresses, by their names as owners.
+	SetClaims(claims map[string]Claim)
+	// SeemsOrdinal reports whether a StatefulSet has the ordinal of a pod, namespace/name, from a cache that may be out of date.
+	// known is false until that has all StatefulSets.
 	SeemsOrdinal(pod string) (exists, known bool)
 	// Warn records an event about an object.
 	Warn(about datastore.Object, reason, message string)

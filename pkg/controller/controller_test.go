@@ -195,6 +195,7 @@ func (k *fakeKubernetes) set(change func()) {
 }
 
 func (*fakeKubernetes) Run(context.Context)                       {}
+func (*fakeKubernetes) SetClaims(map[string]Claim)                {}
 func (*fakeKubernetes) SetNetworks([]datastore.Network, []string) {}
 
 func (*fakeKubernetes) ServiceAddresses() (a datastore.ServiceAddresses, known bool) { return a, false }
@@ -218,10 +219,10 @@ func (k *fakeKubernetes) IsOff(_ context.Context, node datastore.NodeID) (bool, 
 	return k.off == node, nil
 }
 
-func (k *fakeKubernetes) OrdinalExists(_ context.Context, pod string) (bool, error) {
+func (k *fakeKubernetes) OwnerExists(_ context.Context, b datastore.Block) (bool, error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	return pod != k.gone, nil
+	return b.Owner != k.gone, nil
 }
 
 func (k *fakeKubernetes) SeemsOrdinal(pod string) (exists, known bool) {

@@ -23,7 +23,7 @@ func (t *term) deleteReservations(ctx context.Context, c *cluster) {
 	if slices.ContainsFunc(c.blocks, func(b datastore.Block) bool { return b.Node == "" }) {
 		t.try(ctx, "end reservations", "", func() error {
 			if t.kubernetes != nil {
-				t.blocks.OrdinalExists = t.kubernetes.OrdinalExists
+				t.blocks.OwnerExists = t.kubernetes.OwnerExists
 			}
 			next, err := t.blocks.EndReservations(ctx, c.blocks, maxDeletions)
 			t.wakeAt(next)

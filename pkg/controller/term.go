@@ -69,6 +69,7 @@ func (t *term) sync(ctx context.Context) {
 	t.syncServices(ctx, c)
 	t.syncNetworks(ctx, c, t.syncPools(ctx, c))
 	t.removeNodes(ctx, c)
+	t.syncClaims(c)
 	t.deleteReservations(ctx, c)
 	t.deletePools(ctx, c)
 	t.waits.sweep()

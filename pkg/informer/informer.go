@@ -121,7 +121,12 @@ var CRDResource = schema.GroupVersionResource{Group: "apiextensions.k8s.io", Ver
 // NewCustom is NewOptional of New, for a resource that may have a CRD. While that is missing, it watches for it: trying again
 // takes three requests a minute.
 func NewCustom(client dynamic.Interface, r schema.GroupVersionResource, transform cache.TransformFunc) *Optional {
-	o := NewOptional(New(client, r, "", transform))
+	return Custom(client, r, New(client, r, "", transform))
+}
+
+// Custom is NewCustom for any informer of the resource that does not run yet.
+func Custom(client dynamic.Interface, r schema.GroupVersionResource, i cache.SharedIndexInformer) *Optional {
+	o := NewOptional(i)
 	o.await = func(ctx context.Context) {
 		named := metav1.ListOptions{FieldSelector: "metadata.name=" + r.GroupResource().String()}
 		list, err := client.Resource(CRDResource).List(ctx, named)

@@ -8,8 +8,8 @@ imagePullSecrets: []
 cniBinDir: /opt/cni/bin
 cniConfDir: /etc/cni/net.d
 
-# The CustomResourceDefinitions that Multus brings, too. Helm leaves out those that exist. If another tool renders the chart, such as Argo CD, and
-# the cluster has Multus, set this to false.
+# The CustomResourceDefinitions that Multus and KubeVirt's ipam-extensions bring, too. Helm leaves out those that exist. If another tool
+# renders the chart, such as Argo CD, and the cluster has Multus, set this to false.
 multusCRDs: true
 
 # The primary network of pods, instead of that of another project: a Network of type HostGW,

@@ -125,12 +125,12 @@ func run(ctx context.Context, o options, log *slog.Logger) (err error) {
 	metrics.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "underlay_controller_agents", Help: "Agents that are connected to this controller."},
 		func() float64 { return float64(server.Agents()) }))
 	nodes := kube.NewNodes(client, backend, log)
-	c := controller.New(controller.Config{Backend: backend, Cache: cache, Log: log, Registry: metrics, Kubernetes: kube.New(client, nodes, log)})
-
 	group, ctx := errgroup.WithContext(ctx)
+	sets := kube.WatchAddressSets(ctx, client, nodes)
+	c := controller.New(controller.Config{Backend: backend, Cache: cache, Log: log, Registry: metrics, Kubernetes: kube.New(client, nodes, sets, log)})
+
 	group.Go(func() error { _ = cache.Run(ctx); return nil })
 	group.Go(func() error { nodes.Run(ctx); return nil })
-	sets := kube.WatchAddressSets(ctx, client, nodes)
 	stream.Handle(server.Server, addressset.Method, sets.Serve)
 	server.sources = append(server.sources, sets.Err)
 	group.Go(func() error { return server.run(ctx, datastore.Client{Backend: backend}, o, hostname, conf.Host) })

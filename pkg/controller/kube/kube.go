@@ -1,6 +1,6 @@
 // Package kube is the part of the controller that only Kubernetes has. It keeps a NetworkAttachmentDefinition of each network
 // in the namespaces that the network selects, collects the addresses of Services and those of the pods that policies name,
-// says which Nodes are switched off, and records events. It writes no status, and the agent does not link it.
+// says which Nodes are switched off, and records events. It writes no status but that of IPAMClaims, and the agent does not link it.
 package kube
 
 import (
@@ -29,6 +29,7 @@ type cluster struct {
 	*serviceAddresses
 	*Nodes
 	*owners
+	*claims
 	changed func()
 	client  *Client
 
@@ -39,11 +40,15 @@ type cluster struct {
 }
 
 // New returns controller.Config.Kubernetes. The caller runs nodes.
-func New(client *Client, nodes *Nodes, log *slog.Logger) func(changed func()) controller.Kubernetes {
+func New(client *Client, nodes *Nodes, sets *AddressSets, log *slog.Logger) func(changed func()) controller.Kubernetes {
 	return func(changed func()) controller.Kubernetes {
 		c := &cluster{definitions: newDefinitions(client, log, changed), client: client, Nodes: nodes,
 			serviceAddresses: newServiceAddresses(client, changed), changed: changed, broadcaster: record.NewBroadcaster(), records: make(chan struct{})}
-		c.owners = newOwners(client, changed)
+		c.owners = newOwners(client, changed, func(b datastore.Block, message string) {
+			log.Warn(message, "kind", datastore.BlockKind, "name", b.Name)
+			c.Warn(b.Object(), "OwnerUnknown", message)
+		})
+		c.claims = newClaims(c.owners.ipamClaims, c.definitions, sets, log)
 		c.recorder = c.broadcaster.NewRecorder(runtime.NewScheme(), corev1.EventSource{Component: "underlay-controller"})
 		nodes.changed.Store(&changed)
 		return c
@@ -64,7 +69,8 @@ func (c *cluster) Run(ctx context.Context) {
 		}
 	})
 	running.Go(func() { c.definitions.run(ctx) })
-	running.Go(func() { c.owners.run(ctx, c.changed) })
+	running.Go(func() { c.owners.run(ctx) })
+	running.Go(func() { c.claims.run(ctx) })
 	running.Wait()
 }
 

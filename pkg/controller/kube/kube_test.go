@@ -30,6 +30,7 @@ import (
 
 	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/ipam/datastore/datastoretest"
+	"github.com/underlay-cni/underlay/pkg/addressset"
 	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
 	"github.com/underlay-cni/underlay/pkg/controller"
 	"github.com/underlay-cni/underlay/pkg/netconf"
@@ -72,6 +73,7 @@ type fixture struct {
 	*Client
 	api   *clienttesting.Fake
 	store datastore.Client
+	sets  *AddressSets
 }
 
 // run runs a test with a clock of its own.
@@ -109,6 +111,7 @@ func run(t *testing.T, test func(f *fixture)) {
 					func(l *definitionList) *[]definition { return &l.Items })
 			},
 		}
+		f.sets = &AddressSets{Index: addressset.NewIndex(nil), pods: new(podPages)}
 		f.must(nil, f.store.SetEpoch(t.Context(), "n1", 1))
 		test(f)
 	})
@@ -124,7 +127,7 @@ func (f *fixture) must(_ any, err error) {
 func (f *fixture) start() {
 	log := slog.New(slog.NewTextHandler(f.Output(), nil))
 	nodes := NewNodes(f.Client, f.store.Backend, log)
-	c := controller.New(controller.Config{Backend: f.store.Backend, Log: log, Kubernetes: New(f.Client, nodes, log)})
+	c := controller.New(controller.Config{Backend: f.store.Backend, Log: log, Kubernetes: New(f.Client, nodes, f.sets, log)})
 	ctx, cancel := context.WithCancel(f.Context())
 	var running sync.WaitGroup
 	running.Go(func() { nodes.Run(ctx) })

@@ -91,11 +91,14 @@ func TestHostileOwner(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	o := newOwners(client, func() {})
+	o := newOwners(client, func() {}, nil)
 	o.statefulSets = syncedInformer{o.statefulSets}
 	for _, owner := range []string{"shop/db-0", "shop/a/db-0", "/db-0", "../db-0", "shop/%-0", "shop/..-0", "shop/-0", "-0", ""} {
-		if exists, err := o.OrdinalExists(t.Context(), owner); exists || err != nil {
-			t.Errorf("%q: %t, %v", owner, exists, err)
+		for _, kind := range []ipam.OwnerKind{ipam.OwnerStatefulSet, ipam.OwnerVirtualMachine, ipam.OwnerIPAMClaim} {
+			b := datastore.Block{BlockSpec: datastore.BlockSpec{Owner: owner, Reservation: ipam.Reservation{Kind: kind}}}
+			if exists, err := o.OwnerExists(t.Context(), b); exists || err != nil {
+				t.Errorf("%s %q: %t, %v", kind, owner, exists, err)
+			}
 		}
 	}
 }

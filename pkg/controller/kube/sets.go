@@ -29,6 +29,8 @@ type AddressSets struct {
 	*addressset.Index
 	synced []cache.InformerSynced
 	pods   *podPages
+	// podChanged is that of the last term of this process.
+	podChanged atomic.Pointer[func(*kubepolicy.Pod)]
 }
 
 // WatchAddressSets watches all pods, and what else the sets depend on, until ctx ends.
@@ -69,6 +71,11 @@ func (s *AddressSets) setPod(old, updated *slimPod) {
 		s.SetPod(old.Name.Namespace, old.Name.Name, nil)
 	} else {
 		s.SetPod(updated.Name.Namespace, updated.Name.Name, &updated.Pod)
+	}
+	for _, pod := range []*slimPod{old, updated} {
+		if f := s.podChanged.Load(); f != nil && pod != nil {
+			(*f)(&pod.Pod)
+		}
 	}
 }
 
