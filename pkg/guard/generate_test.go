@@ -267,6 +267,8 @@ func (g generator) frame() []byte {
 	case g.oneIn(10):
 		return g.ethernet(pick(g, peerMAC, broadcastMAC), unix.ETH_P_ARP, words(1, unix.ETH_P_IP, 0x0604, pick(g, 1, 1, 2, 2, 3)),
 			g.ownMAC(), g.ownAddr(false).AsSlice(), peerMAC, pick(g, g.peerAddr(false), g.ownAddr(false)).AsSlice())
+	case g.model.Machine && g.oneIn(15):
+		return g.ethernet(broadcastMAC, unix.ETH_P_RARP, words(1, unix.ETH_P_IP, 0x0604, pick(g, 3, 3, 3, 4)), g.ownMAC(), make([]byte, 4), g.ownMAC(), make([]byte, 22))
 	case g.oneIn(25):
 		return g.ethernet(pick(g, peerMAC, broadcastMAC), pick(g, typeWakeOnLAN, unix.ETH_P_LLDP, unix.ETH_P_PPP_DISC, unix.ETH_P_MPLS_UC, 0, 46, g.IntN(1<<16)), g.data())
 	case g.oneIn(30):

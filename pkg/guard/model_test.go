@@ -190,7 +190,8 @@ type connection struct {
 // model is a container. The MAC of the parent is parentMAC, and another machine is the virtual router foreignVRID.
 type model struct {
 	Endpoint
-	rules []egressRule // nil: no policy
+	rules  []egressRule // nil: no policy
+	client netip.Prefix // if valid, an ingress policy allows only TCP from there; it is the block of a rule
 
 	connections map[connection]bool // that it may have begun
 	last        connection          // which certainly has not timed out
@@ -203,6 +204,9 @@ func (m *model) sent(frame []byte) verdict {
 	if p, ok := packetOf(frame); ok && v.forbidden == "" && m.rules != nil {
 		from, to := p.ports()
 		m.connections[connection{p.protocol, netip.AddrPortFrom(p.source, from), netip.AddrPortFrom(p.destination, to)}] = true
+	}
+	if p, _ := packetOf(frame); v == allowed && m.Machine && p.isProbe() {
+		return optional("the programs may send a probe of their own instead")
 	}
 	if v.forbidden == "" && (m.hasMAC(frame[:6], m.MAC) || bytes.Equal(frame[:6], parentMAC)) {
 		return optional("the frame is for this host")
@@ -260,6 +264,10 @@ func (m *model) judge(frame, own []byte) verdict {
 		}
 		return strictest(wellFormed(p), m.source(p, frame), m.role(p, frame, own), m.policy(p, frame))
 	default:
+		if m.Machine && len(frame) >= 42 && bytes.Equal(frame[:42], slices.Concat(broadcastMAC, own, words(unix.ETH_P_RARP, 1, unix.ETH_P_IP, 0x0604, 3),
+			own, make([]byte, 4), own, make([]byte, 4))) {
+			return allowed
+		}
 		return require(slices.Contains(m.EtherTypes, t) || t == typeWakeOnLAN && m.rules == nil, "EtherType")
 	}
 }
@@ -335,6 +343,11 @@ func wellFormed(p ipPacket) verdict {
 	return allowed
 }
 
+// isProbe reports whether the packet looks for another station with a link-local address.
+func (p ipPacket) isProbe() bool {
+	return p.source.IsUnspecified() && p.isType(unix.IPPROTO_ICMPV6, 135) && len(p.payload) >= 24 && address(p.payload[8:24]).IsLinkLocalUnicast()
+}
+
 func (m *model) source(p ipPacket, frame []byte) verdict {
 	if p.source.IsUnspecified() {
 		return require(p.isDHCPRequest() || p.isReport() || p.isType(unix.IPPROTO_ICMPV6, 133, 135), "no source address")
@@ -397,16 +410,22 @@ func (m *model) discovery(p ipPacket, frame, own []byte) verdict {
 		(options[0] == nonce || (options[0] == 1 || options[0] == 2) && m.hasMAC(options[2:], own)), "option of neighbour discovery")
 }
 
-// policy is for a container that gets nothing from other machines, so it begins all its connections.
+// policy is for a container that gets nothing from other machines, so it begins all its connections. A virtual machine may have
+// accepted some on another host.
 func (m *model) policy(p ipPacket, frame []byte) verdict {
 	_, port := p.ports()
 	matches := func(r egressRule) bool {
 		// A later fragment has no ports. Without the first one, the receiver delivers nothing.
 		return r.selects(p.destination) && (p.offset != 0 || r.protocol == 0 || r.protocol == p.protocol && (r.port == 0 || r.port == port))
 	}
+	adopts := m.Machine && m.client.Contains(p.destination) && p.is(unix.IPPROTO_TCP) && p.offset == 0
 	switch {
 	case m.rules == nil, m.isExempt(p), !p.isError() && slices.ContainsFunc(m.rules, matches):
 		return allowed
+	case adopts && p.payload[13]&synFlag == 0:
+		return allowed
+	case adopts && p.payload[13]&ackFlag != 0:
+		return optional("it begins no connection, and may belong to one that was adopted")
 	case m.hasAddress(p.destination, frame):
 		return optional("it may answer what the container has sent to itself")
 	case p.isError():

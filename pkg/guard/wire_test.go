@@ -30,11 +30,11 @@ var (
 // configurations returns the containers that TestWire tries.
 func configurations() map[string]*model {
 	plain := Endpoint{Mode: ModeBridge, MAC: containerMAC, Addresses: prefixes("192.0.2.101/24", "2001:db8::101/64")}
-	more, router, ipvlan := plain, plain, plain
+	more, router, ipvlan, machine := plain, plain, plain, plain
 	more.Allowed = prefixes("192.0.2.250/32", "10.8.0.0/16", "2001:db8::250/128", "2001:db8:8::/48")
 	more.AllowedMACs, more.EtherTypes = []MACRange{{[6]byte{0x52, 0x54}, 24}}, []uint16{unix.ETH_P_LLDP, unix.ETH_P_PPP_DISC}
 	router.Allowed = prefixes("0.0.0.0/0", "::/0")
-	ipvlan.ReplacesMAC = true
+	ipvlan.ReplacesMAC, machine.Machine = true, true
 	p := netip.MustParsePrefix
 	rules := []egressRule{
 		{block: p("192.0.2.50/32"), protocol: unix.IPPROTO_UDP, port: 53},
@@ -52,6 +52,7 @@ func configurations() map[string]*model {
 		"allowed and policy": {Endpoint: more, rules: append(rules, egressRule{protocol: unix.IPPROTO_TCP, port: 53})},
 		"router":             {Endpoint: router},
 		"ipvlan":             {Endpoint: ipvlan},
+		"machine":            {Endpoint: machine, rules: rules, client: p("192.0.2.50/32")},
 	}
 }
 
@@ -263,7 +264,7 @@ func offloadInSoftware(t *testing.T, name string) {
 func policiesOf(m *model) Policies {
 	p := Policies{
 		Identities: make(map[NetworkPrefix]uint32), Rules: make(map[Rule]struct{}),
-		Endpoints: map[int]EndpointPolicy{m.Index: {Network: 1, Policy: 1, Egress: true}},
+		Endpoints: map[int]EndpointPolicy{m.Index: {Network: 1, Policy: 1, Egress: true, Ingress: m.client.IsValid()}},
 	}
 	identity := func(block netip.Prefix) uint32 {
 		key := NetworkPrefix{1, block}
@@ -279,6 +280,9 @@ func policiesOf(m *model) Policies {
 			rule.PortBits = 16
 		}
 		p.Rules[rule] = struct{}{}
+	}
+	if m.client.IsValid() {
+		p.Rules[Rule{Policy: 1, Identity: identity(m.client), Protocol: unix.IPPROTO_TCP}] = struct{}{}
 	}
 	return p
 }

@@ -74,6 +74,8 @@ type guardView struct {
 	AllowedMACs []string       `json:"allowedMACs,omitempty"`
 	EtherTypes  []string       `json:"allowedEtherTypes,omitempty"`
 	HostAccess  bool           `json:"hostAccess,omitempty"`
+	// Port is the state of the port of a virtual machine: active, migrating or passive.
+	Port string `json:"port,omitempty"`
 	// Groups are the multicast groups that the container has joined. AllGroups: it gets the others, too.
 	Groups    []netip.Addr `json:"groups,omitempty"`
 	AllGroups bool         `json:"allGroups,omitempty"`
@@ -152,6 +154,14 @@ func (a *app) guardShow() *cobra.Command {
 func newGuardView(id ipam.AttachmentID, s guard.State) guardView {
 	v := guardView{AttachmentID: id, Addresses: s.Addresses, Allowed: s.Allowed, Groups: s.Groups, AllGroups: s.AllGroups, AwaitsPolicy: s.AwaitsPolicy, Flows: s.Flows}
 	v.MAC, v.HostAccess = s.MAC.String(), s.HostAccess
+	switch {
+	case s.Passive:
+		v.Port = "passive"
+	case s.Migrating:
+		v.Port = "migrating"
+	case s.Machine:
+		v.Port = "active"
+	}
 	for _, r := range s.AllowedMACs {
 		v.AllowedMACs = append(v.AllowedMACs, ipam.MACRange(r).String())
 	}
@@ -233,6 +243,9 @@ func (v guardView) print(t *table) {
 	t.Field("Network", v.Network)
 	t.Field("Interface", v.IfName)
 	t.Field("MAC", v.MAC)
+	if v.Port != "" {
+		t.Field("Port of a machine", v.Port)
+	}
 	for _, a := range v.Addresses {
 		t.Field("Address", a.String())
 	}

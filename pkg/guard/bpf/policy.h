@@ -298,7 +298,7 @@ static __always_inline bool continues(struct __sk_buff *skb, const struct endpoi
 		flow = direction;
 	else if (*checked == revision)
 		return true;
-	bool guessed = state && state->adopted && !state->translated && !(packet->type & TCP_SYN);
+	bool guessed = state && state->adopted && !state->translated && !is_request(packet);
 	if (!may_begin(skb, endpoint, key, state, flow)) {
 		flow = flow == EGRESS ? INGRESS : EGRESS;
 		if (!guessed || !may_begin(skb, endpoint, key, state, flow))
