@@ -99,6 +99,10 @@ func serveNodes(t *testing.T, m *Node, dir string) string {
 			if rest, ok := strings.CutPrefix(r.Out.URL.Path, "/api/v1/nodes"); ok {
 				r.Out.URL.Path = testutil.APIServerNodesPath + rest
 			}
+			// The pods of NewKubeVirt have no status subresource, and not the apiVersion that the controller needs.
+			if rest, ok := strings.CutPrefix(r.Out.URL.Path, "/api/v1/"); ok && strings.Contains(rest, "pods") && !strings.HasPrefix(r.In.UserAgent(), "underlay-controller") {
+				r.Out.URL.Path = podsPath + strings.TrimSuffix(rest, "/status")
+			}
 		},
 		ModifyResponse: func(r *http.Response) error {
 			// Agents write Nodes back as they have read them. The controller only reads them, into the type of Kubernetes.

@@ -170,7 +170,7 @@ func TestLibraries(t *testing.T) {
 		{"k8s.io/apiextensions-apiserver", []string{"pkg/apis/admission", "pkg/underlayctl"}, "only underlayctl validates objects; agents do not link CEL"},
 		{"k8s.io/apiserver", []string{"pkg/apis/admission"}, "the limits of CEL"},
 		{"k8s.io/client-go", []string{"ipam/datastore/kubernetes", "pkg/underlayctl", "pkg/agent/cniconf", "pkg/agent/enforcer", "pkg/agent/kube",
-			"pkg/agent/netstatus", "pkg/agent/node", "pkg/agent/podnetworks", "pkg/informer", "pkg/kubepolicy", "pkg/controller/kube"}, "a backend of the datastore, the columns of `get`, the annotations of pods, and network policies"},
+			"pkg/agent/migrations", "pkg/agent/netstatus", "pkg/agent/node", "pkg/agent/podnetworks", "pkg/informer", "pkg/kubepolicy", "pkg/controller/kube"}, "a backend of the datastore, the columns of `get`, the annotations of pods, and network policies"},
 		{"github.com/cilium/ebpf", []string{"pkg/agent/enforcer", "pkg/guard", "pkg/link"}, "the packages that have eBPF programs"},
 		{"github.com/osrg/gobgp", []string{"pkg/agent/bgp"}, "only the agent needs it; underlayctl and the configuration do not link it"},
 		{"github.com/spf13/cobra", []string{"pkg/underlayctl", "pkg/cmd"}, "10 ms at each start"},

@@ -372,6 +372,8 @@ func TestKubernetesRights(t *testing.T) {
 			"[] [pods/status] [patch]",
 			"[k8s.cni.cncf.io] [network-attachment-definitions] [get list watch]",
 			"[events.k8s.io] [events] [create]",
+			"[kubevirt.io] [virtualmachineinstances virtualmachineinstancemigrations] [get list watch]",
+			"[k8s.cni.cncf.io] [ipamclaims] [get]",
 			"[] [nodes nodes/status] [get list watch update]",
 			"[] [nodes/status] [patch]",
 			"[networking.k8s.io] [networkpolicies] [get list watch]",

@@ -46,10 +46,10 @@ type Request struct {
 	Claim *Claim `json:"claim,omitempty"`
 	// Count asks for Response.Count.
 	Count *Count `json:"count,omitempty"`
-	// ChoosePool asks for Response.Choice, PodNetworks for Response.Networks, and OwnerKind for Response.OwnerKind.
-	ChoosePool  *Pod `json:"choosePool,omitempty"`
-	PodNetworks *Pod `json:"podNetworks,omitempty"`
-	OwnerKind   *Pod `json:"ownerKind,omitempty"`
+	// ChoosePool asks for Response.Choice, PodNetworks for Response.Networks, and Owner for Response.Owner.
+	ChoosePool  *Pod       `json:"choosePool,omitempty"`
+	PodNetworks *Pod       `json:"podNetworks,omitempty"`
+	Owner       *Interface `json:"owner,omitempty"`
 	// Lease asks for Response.Lease.
 	Lease *LeaseRequest `json:"lease,omitempty"`
 	// WaitNetwork is answered when the ledger says that the network is ready.
@@ -105,9 +105,8 @@ type Response struct {
 	Networks []PodNetwork `json:"networks,omitempty"`
 	Count    int          `json:"count,omitempty"`
 	Lease    *ipam.Lease  `json:"lease,omitempty"`
-	// OwnerKind is "" for a pod that reserves nothing.
-	OwnerKind ipam.OwnerKind `json:"ownerKind,omitempty"`
-	Error     string         `json:"error,omitempty"`
+	Owner    Owner        `json:"owner,omitzero"`
+	Error    string       `json:"error,omitempty"`
 	// Code is the CNI error code.
 	Code uint `json:"code,omitempty"`
 }
@@ -125,14 +124,20 @@ func (e *AgentError) CNICode() uint { return e.Code }
 
 // ChoosePool asks the agent for the pool of a pod, namespace/name. own is the pool of the network.
 func (c *Client) ChoosePool(ctx context.Context, pod, uid, own string) (Choice, error) {
+	r, err := c.ask(ctx, Request{ChoosePool: &Pod{Name: pod, UID: uid, Pool: own}})
+	return r.Choice, err
+}
+
+// ask sends a request without whose answer an ADD cannot begin. If no agent answers, the runtime is to try again later.
+func (c *Client) ask(ctx context.Context, q Request) (Response, error) {
 	ctx, cancel := context.WithTimeout(ctx, claimTimeout)
 	defer cancel()
-	r, err := c.request(ctx, Request{ChoosePool: &Pod{Name: pod, UID: uid, Pool: own}})
+	r, err := c.request(ctx, q)
 	var coded interface{ CNICode() uint }
 	if err != nil && !errors.As(err, &coded) {
 		err = &AgentError{err.Error(), ipam.CodeTryAgainLater}
 	}
-	return r.Choice, err
+	return r, err
 }
 
 // WaitPolicies waits until the agent has written the network policies of the guarded container with a host end, for at most five seconds.

@@ -168,8 +168,8 @@ func (c *Client) ownerKind(ctx context.Context, req ipam.AllocateRequest) (ipam.
 	if !ipam.IsPod(req.Name) {
 		return ipam.OwnerName, nil
 	}
-	r, err := c.request(ctx, Request{OwnerKind: &Pod{Name: req.Name, UID: req.PodUID}})
-	return r.OwnerKind, err
+	r, err := c.request(ctx, Request{Owner: &Interface{Pod: Pod{Name: req.Name, UID: req.PodUID}}})
+	return r.Owner.Kind, err
 }
 
 // claimFor asks the agent to claim a block. It waits only a short time for an unavailable agent if the node has an address.

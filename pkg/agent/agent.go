@@ -50,6 +50,7 @@ import (
 	"github.com/underlay-cni/underlay/pkg/agent/kube"
 	"github.com/underlay-cni/underlay/pkg/agent/leases"
 	"github.com/underlay-cni/underlay/pkg/agent/members"
+	"github.com/underlay-cni/underlay/pkg/agent/migrations"
 	"github.com/underlay-cni/underlay/pkg/agent/netstatus"
 	"github.com/underlay-cni/underlay/pkg/agent/networks"
 	"github.com/underlay-cni/underlay/pkg/agent/node"
@@ -240,7 +241,8 @@ func (a *agent) addKubernetesTasks(policies *enforcer.Config) error {
 	}
 	a.state.Add(conf, &node.Task{Client: cluster, Primary: a.PrimaryNetwork != ""}, &netstatus.Task{Client: cluster})
 	a.state.Add(&bgpconfig.Task{Config: a.Config, Kubernetes: cluster}, controllers.New(a.controller, a.metrics))
-	a.plugins.Pods = &podnetworks.Resolver{Client: cluster, State: a.state, PrimaryNetwork: a.PrimaryNetwork}
+	a.state.Add(&migrations.Task{Client: cluster, Ledger: a.ledger, State: a.state, Events: a.events, Open: migrations.OpenGuard})
+	a.plugins.Pods = &podnetworks.Resolver{Client: cluster, State: a.state, Events: a.events, PrimaryNetwork: a.PrimaryNetwork}
 	a.plugins.Claimer = cluster.WithEvents(a.plugins.Claimer)
 	a.api.Translations = cluster.Translations
 	policies.OnDemand = true

@@ -46,6 +46,9 @@ func Add(ctx context.Context, req *cni.Request, conf *Config) (*current.Result, 
 	if err := c.waitForServices(ctx); err != nil {
 		return nil, err
 	}
+	if err := c.askOwner(ctx); err != nil {
+		return nil, err
+	}
 	const attempts = 16
 	for n := 1; ; n++ {
 		res, err := c.add(ctx)
@@ -59,7 +62,7 @@ func Add(ctx context.Context, req *cni.Request, conf *Config) (*current.Result, 
 			return nil, fmt.Errorf("%w; exclude it in ipam of type %q", err, c.ipamType)
 		case conflict != nil && c.returned:
 			return nil, fmt.Errorf("%w; the address is reserved for %s; stop the other machine, or give the address up: underlayctl address release %s",
-				err, req.ContainerName(), conflict.conflicts[0].Address)
+				err, cmp.Or(c.owner.Name, req.ContainerName()), conflict.conflicts[0].Address)
 		case conflict == nil, len(c.ips) > 0, !c.usesPool():
 			return res, err
 		case n == attempts:
@@ -279,6 +282,9 @@ func (a *attempt) chooseParent() (err error) {
 	a.shared = a.linkType.sharedResources(a.call, a.parent)
 	a.shared.NetworkObject, a.shared.Masquerade = a.networkObject, a.Masquerade
 	a.detection, a.announces = a.linkType.conflictDetection(a.call, a.parent)
+	if a.owner.Machine.Standby { // the machine answers for the addresses, on another node
+		a.detection, a.announces = DetectOff, false
+	}
 	return nil
 }
 
@@ -309,6 +315,7 @@ func (a *attempt) allocate(ctx context.Context) (err error) {
 		Netns: ledger.NetnsRef(a.containerNS), ConflictDetectionOff: a.ConflictDetection == DetectOff,
 		Name: a.req.ContainerName(), NetworkRevision: a.NetworkRevision, VLAN: cmp.Or(a.parent.onDemandVLAN, a.parent.VLAN),
 	}
+	a.owner.Apply(&req)
 	if req.Derived, err = a.derived(); err != nil {
 		return err
 	}
@@ -350,7 +357,7 @@ func (a *attempt) chooseMAC(req *ipam.AllocateRequest) (err error) {
 		req.MACPrefix, req.MACSeed = a.macPrefix(), a.parent.MAC.String()
 		return nil
 	default:
-		if a.linkMAC, err = a.macFromContainerID(); err != nil {
+		if a.linkMAC, err = a.macWithoutOurIPAM(); err != nil {
 			return err
 		}
 	}
@@ -391,10 +398,10 @@ func (a *attempt) requestAllocation(ctx context.Context, req ipam.AllocateReques
 	return err
 }
 
-// macFromContainerID returns the MAC of a link whose addresses do not come from our IPAM. Each
-// ADD of the attachment gets the same MAC.
-func (c *call) macFromContainerID() (net.HardwareAddr, error) {
-	s, err := ipam.DeriveMAC(c.macPrefix(), c.Name, c.id.ContainerID+"/"+c.id.IfName, netip.IPv6Unspecified())
+// macWithoutOurIPAM returns the MAC of a link whose addresses do not come from our IPAM. Each ADD of the attachment gets the same
+// MAC, and so does each pod of a virtual machine or IPAMClaim, on any node.
+func (c *call) macWithoutOurIPAM() (net.HardwareAddr, error) {
+	s, err := ipam.DeriveMAC(c.macPrefix(), c.Name, cmp.Or(c.owner.Name, c.id.ContainerID)+"/"+c.id.IfName, netip.IPv6Unspecified())
 	if err != nil {
 		return nil, err
 	}

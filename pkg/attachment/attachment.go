@@ -113,6 +113,7 @@ type call struct {
 	ipamType string            // "" for an attachment without addresses
 	ipam     ipam.Config       // with BuiltinIPAM
 	ips      []cni.RequestedIP // explicitly requested
+	owner    client.Owner      // zero unless the agent was asked
 	returned bool              // ipam.Allocation.Returned of the last attempt
 	// servicesRevision is that of the list in the ledger, with Config.Services.
 	servicesRevision string
@@ -182,6 +183,9 @@ func (c *call) validate() error {
 	}
 	if err := cmp.Or(c.linkType.validate(c), c.validateDHCP()); err != nil {
 		return err
+	}
+	if c.AllowPersistentIPs && !c.hasParent() {
+		return cni.ConfigErrorf("allowPersistentIPs: the addresses of a routed network belong to a node; remove the key, or use macvlan")
 	}
 	if c.AcceptRA && !c.linkType.isOnLAN() {
 		return cni.ConfigErrorf("acceptRA: this type of link receives no router advertisements; remove the key")

@@ -102,6 +102,7 @@ func (a *attempt) guardEndpoint() guard.Endpoint {
 	e := guard.Endpoint{
 		MAC: a.linkMAC, Addresses: a.linkAddrs,
 		Allowed: a.allowed, EtherTypes: a.etherTypes, DHCPClient: !a.usesPool(), HostAccess: a.needsHostAccess(),
+		Machine: !a.owner.Machine.IsZero(), Standby: a.owner.Machine.Standby,
 		Rate: a.RuntimeConfig.Bandwidth.EgressRate / 8 * percent / 100, HasQdisc: a.RuntimeConfig.Bandwidth.IngressRate > 0,
 	}
 	if a.lease != nil {

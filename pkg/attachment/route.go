@@ -57,6 +57,7 @@ func (a *attempt) addRoutes(ctx context.Context) error {
 	if !a.linkType.isOnLAN() {
 		a.completeRoutes(defaults)
 	}
+	a.addGuestGateway()
 	for _, r := range a.ipamResult.Routes {
 		out := routeOf(r)
 		out.Index = a.index

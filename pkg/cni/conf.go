@@ -25,6 +25,8 @@ type NetConf struct {
 	// IPAM is the undecoded object; nil if absent.
 	IPAM json.RawMessage `json:"ipam"`
 	DNS  types.DNS       `json:"dns"`
+	// AllowPersistentIPs lets pods name an IPAMClaim as the owner of their addresses.
+	AllowPersistentIPs bool `json:"allowPersistentIPs"`
 	// RawPrevResult is the result of the previous plugin in the chain or, for CHECK
 	// and DEL, that of the ADD; nil if absent.
 	RawPrevResult json.RawMessage `json:"prevResult"`

@@ -3,9 +3,11 @@ package kubevirt
 import (
 	"crypto/sha256"
 	"encoding/hex"
+	"encoding/json"
 	"strings"
 
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/types"
 
 	"github.com/underlay-cni/underlay/ipam"
 )
@@ -22,6 +24,23 @@ const (
 	// MigrationState.TargetNodeDomainReadyTimestamp.
 	TargetReadyAnnotation = "kubevirt.io/migration-target-ready-timestamp"
 )
+
+// SourceReadyAnnotation is ours. The agent writes it on the source of a migration when the machine's ports there yield to the
+// target. It has a SourceReady in JSON.
+const SourceReadyAnnotation = "underlay-cni.github.io/migration-source-ready"
+
+// SourceReady is what the agent of a migration's source tells that of the target.
+type SourceReady struct {
+	Migrations []types.UID `json:"migrations"`
+}
+
+// SourceReadyOf returns the SourceReadyAnnotation of a pod; the zero value if it has no valid one.
+func SourceReadyOf(pod metav1.Object) (s SourceReady) {
+	if json.Unmarshal([]byte(pod.GetAnnotations()[SourceReadyAnnotation]), &s) != nil {
+		return SourceReady{}
+	}
+	return s
+}
 
 // InstanceOf returns the reference to the Instance whose launcher a pod says it is; nil for other pods.
 func InstanceOf(pod metav1.Object) *metav1.OwnerReference {

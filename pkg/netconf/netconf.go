@@ -20,19 +20,19 @@ import (
 type keys map[string]any
 
 // Secondary returns the configuration of a network for a NetworkAttachmentDefinition.
-func Secondary(n datastore.Network) []byte { return list(n.Name, plugins(n)) }
+func Secondary(n datastore.Network) []byte { return list(n, plugins(n)) }
 
 // Primary returns the configuration of a network as the primary network of pods. For hostPort it ends with the plugin
 // portmap of containernetworking/plugins.
 func Primary(n datastore.Network) []byte {
-	return list(n.Name, append(plugins(n.AsPrimary()), keys{"type": "underlay-portmap", "capabilities": keys{"portMappings": true}}))
+	return list(n, append(plugins(n.AsPrimary()), keys{"type": "underlay-portmap", "capabilities": keys{"portMappings": true}}))
 }
 
 // Revision returns a hash of the settings of a network that cannot change in a running container. A container is outdated if
 // the configuration that attached it had another one. A new field of the specification counts unless it is cleared here.
 func Revision(n datastore.Network) string {
 	s := n.Spec.DeepCopy()
-	s.NamespaceSelector, s.NodeSelector, s.ConflictDetection = nil, nil, "" // they matter only to ADD
+	s.NamespaceSelector, s.NodeSelector, s.ConflictDetection, s.AllowPersistentIPs = nil, nil, "", false // they matter only to ADD
 	if m := s.Macvlan; m != nil {
 		m.HostAccess, m.Services = m.HostAccess || m.Services != nil, nil
 	}
@@ -52,11 +52,16 @@ func Revision(n datastore.Network) string {
 }
 
 // list disables GC, by which CRI-O detaches the containers of other runtimes.
-func list(name string, plugins []keys) []byte {
+// allowPersistentIPs is a key of the list, too: ipam-extensions of KubeVirt looks only there.
+func list(n datastore.Network, plugins []keys) []byte {
 	for _, p := range plugins {
 		maps.DeleteFunc(p, func(_ string, value any) bool { return reflect.ValueOf(value).IsZero() })
 	}
-	text, err := json.MarshalIndent(keys{"cniVersion": "1.0.0", "name": name, "disableGC": true, "plugins": plugins}, "", "  ")
+	all := keys{"cniVersion": "1.0.0", "name": n.Name, "disableGC": true, "plugins": plugins}
+	if n.Spec.AllowPersistentIPs {
+		all["allowPersistentIPs"] = true
+	}
+	text, err := json.MarshalIndent(all, "", "  ")
 	if err != nil {
 		panic(err) // the values are those of a JSON object
 	}
@@ -92,7 +97,8 @@ func linkKeys(n datastore.Network) keys {
 	link := keys{
 		"type": "underlay-macvlan", "networkRevision": Revision(n), "capabilities": keys{"ips": true, "mac": true, "bandwidth": true},
 		"master": on.Parent, "vlan": on.VLAN, "hostAccess": on.HostAccess, "services": n.HasServices(), "acceptRA": on.AcceptRA,
-		"mtu": s.MTU, "macPrefix": s.MACPrefix, "dns": s.DNS, "conflictDetection": strings.ToLower(string(s.ConflictDetection)),
+		"allowPersistentIPs": s.AllowPersistentIPs,
+		"mtu":                s.MTU, "macPrefix": s.MACPrefix, "dns": s.DNS, "conflictDetection": strings.ToLower(string(s.ConflictDetection)),
 		"guard": s.Guard != nil, "allowedAddresses": guard.AllowedAddresses, "allowedMACs": guard.AllowedMACs, "allowedEtherTypes": guard.AllowedEtherTypes,
 	}
 	if s.ConflictDetection == v1alpha1.ConflictDetectionDisabled {

@@ -93,14 +93,14 @@ func NewAPIServer(t testing.TB, c APIServerConfig) *APIServer {
 		}
 	})
 	s.Start()
-	s.define(testResources, APIServerNodesPath, "/apis/coordination.k8s.io/v1/namespaces/underlay/leases")
+	s.Define(testResources, APIServerNodesPath, "/apis/coordination.k8s.io/v1/namespaces/underlay/leases")
 	if c.CRDs != "" {
 		text, err := os.ReadFile(c.CRDs)
 		if err != nil {
 			t.Fatal(err)
 		}
 		api := "/apis/underlay-cni.github.io/v1alpha1/"
-		s.define(string(text), api+"ippools", api+"networks", api+"ipblocks", api+"bgpconfigurations", api+"nodeendpoints", api+"nodestates",
+		s.Define(string(text), api+"ippools", api+"networks", api+"ipblocks", api+"bgpconfigurations", api+"nodeendpoints", api+"nodestates",
 			api+"serviceaddresssets", api+"controllersets")
 	}
 	return s
@@ -162,14 +162,18 @@ func (s *APIServer) await() {
 	}
 }
 
-// Request makes a request with a YAML document from where the server runs, and returns the answer.
+// Request makes a request with a YAML document, or a merge patch in JSON, from where the server runs, and returns the answer.
 func (s *APIServer) Request(method, path, document string) (string, error) {
 	args := []string{
 		"--silent", "--show-error", "--fail-with-body", "--max-time", "60", "--request", method, "--cacert", filepath.Join(s.c.Dir, "certs", "apiserver.crt"),
 		"--cert", filepath.Join(s.c.Dir, "client.pem"), "--key", filepath.Join(s.c.Dir, "client.key"), "https://" + s.c.IP + ":6443" + path,
 	}
 	if document != "" {
-		args = append(args, "--header", "Content-Type: application/yaml", "--data-binary", document)
+		format := "yaml"
+		if method == "PATCH" {
+			format = "merge-patch+json"
+		}
+		args = append(args, "--header", "Content-Type: application/"+format, "--data-binary", document)
 	}
 	cmd := exec.Command("curl", args...)
 	var out bytes.Buffer
@@ -184,8 +188,8 @@ func (s *APIServer) Request(method, path, document string) (string, error) {
 	return out.String(), nil
 }
 
-// define creates resource definitions, and returns when the paths are served.
-func (s *APIServer) define(documents string, paths ...string) {
+// Define creates resource definitions, and returns when the paths are served.
+func (s *APIServer) Define(documents string, paths ...string) {
 	s.t.Helper()
 	for document := range strings.SplitSeq(strings.TrimPrefix(documents, "---\n"), "\n---\n") {
 		if _, err := s.Request("POST", definitionsPath, document); err != nil {

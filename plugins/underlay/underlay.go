@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"net/netip"
 	"os"
+	"slices"
 
 	current "github.com/containernetworking/cni/pkg/types/100"
 
@@ -69,6 +70,11 @@ func add(ctx context.Context, req *cni.Request, conf *cni.NetConf) (*current.Res
 			r.Addresses, r.Paths = append(r.Addresses, ip.Addr), append(r.Paths, ip.Path)
 		}
 	}
+	if cfg.ClusterPool != "" || conf.AllowPersistentIPs {
+		if err := setOwner(ctx, c, conf, &r); err != nil {
+			return nil, err
+		}
+	}
 	a, err := c.Allocate(ctx, r)
 	if err != nil {
 		return nil, err
@@ -94,6 +100,19 @@ func releaseLease(r ipam.AttachmentRecord) error {
 		fmt.Fprintln(os.Stderr, "underlay:", err)
 	}
 	return nil
+}
+
+// setOwner makes a request one of the virtual machine or IPAMClaim that owns the interface, if there is one.
+func setOwner(ctx context.Context, c *client.Client, conf *cni.NetConf, r *ipam.AllocateRequest) error {
+	o, err := c.Owner(ctx, client.Interface{Pod: client.Pod{Name: r.Owner, UID: r.PodUID}, Name: r.Attachment.IfName, Network: conf.Name,
+		AllowsClaims: conf.AllowPersistentIPs, HasClusterPool: r.ClusterPool != "",
+		NoMigration: "with the plugin " + conf.Type + ", both pods would answer for its addresses; use macvlan of underlay with guard"})
+	o.Machine = ipam.Machine{} // the link is not ours
+	o.Apply(r)
+	if len(r.Addresses) == 0 && !r.Leased {
+		r.Addresses, r.Paths = o.Addresses, slices.Repeat([]string{o.Path}, len(o.Addresses))
+	}
+	return err
 }
 
 func del(ctx context.Context, req *cni.Request, conf *cni.NetConf) error {

@@ -271,12 +271,16 @@ const (
 	BGPSessionLost EventKind = "bgpSessionLost"
 	// InvalidPolicy: a file with network policies is invalid or not read, or a policy has no effect.
 	InvalidPolicy EventKind = "invalidPolicy"
+	// OwnerRefused: a pod may not have the addresses of the virtual machine or IPAMClaim that it names.
+	OwnerRefused EventKind = "ownerRefused"
+	// MachineMigrated: a virtual machine has arrived on this node, or the agent has connected or disconnected one.
+	MachineMigrated EventKind = "machineMigrated"
 )
 
 // EventKinds are all kinds of events.
 func EventKinds() []EventKind {
 	return []EventKind{AddressConflict, AttachmentCollected, BlockClaimed, BlockReleased, BlockConflict, LeaseLost, LeaseRestored,
-		PacketsSpoofed, PacketsLost, BGPSessionLost, InvalidPolicy}
+		PacketsSpoofed, PacketsLost, BGPSessionLost, InvalidPolicy, OwnerRefused, MachineMigrated}
 }
 
 // Event is an element of /v1/events. Fields that do not apply are empty.

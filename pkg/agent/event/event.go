@@ -72,7 +72,8 @@ func (l *Log) After(seq uint64) (events []api.Event, more <-chan struct{}) {
 
 func (l *Log) write(e api.Event) {
 	level := slog.LevelInfo
-	if slices.Contains([]api.EventKind{api.AddressConflict, api.BlockConflict, api.LeaseLost, api.PacketsSpoofed, api.BGPSessionLost, api.InvalidPolicy}, e.Kind) {
+	if slices.Contains([]api.EventKind{api.AddressConflict, api.BlockConflict, api.LeaseLost, api.PacketsSpoofed, api.BGPSessionLost, api.InvalidPolicy,
+		api.OwnerRefused}, e.Kind) {
 		level = slog.LevelWarn
 	}
 	attrs := []slog.Attr{slog.String("event", string(e.Kind))}

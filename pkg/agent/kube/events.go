@@ -36,6 +36,11 @@ func ReferenceTo(o *unstructured.Unstructured) Reference {
 	return Reference{APIVersion: o.GetAPIVersion(), Kind: o.GetKind(), Namespace: o.GetNamespace(), Name: o.GetName(), UID: o.GetUID()}
 }
 
+// PodReference returns the Reference of a pod.
+func PodReference(namespace, name string, uid types.UID) Reference {
+	return Reference{APIVersion: PodResource.Version, Kind: "Pod", Namespace: namespace, Name: name, UID: uid}
+}
+
 // Warn records an event, which `kubectl describe` shows with the object. It is for what an administrator can change.
 func (c *Client) Warn(ctx context.Context, about Reference, reason, note string) {
 	c.mu.Lock()
@@ -122,7 +127,7 @@ func (c *Client) claimFailed(ctx context.Context, owner string, failure error) {
 		return
 	}
 	if pod, err := c.Pod(ctx, namespace, name, ""); err == nil {
-		c.Warn(ctx, Reference{APIVersion: PodResource.Version, Kind: "Pod", Namespace: namespace, Name: name, UID: pod.GetUID()}, reason, failure.Error()+advice)
+		c.Warn(ctx, PodReference(namespace, name, pod.GetUID()), reason, failure.Error()+advice)
 	}
 }
 

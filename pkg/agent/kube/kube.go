@@ -4,6 +4,7 @@ package kube
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
 	"log/slog"
 	"maps"
@@ -12,11 +13,13 @@ import (
 	"time"
 
 	corev1 "k8s.io/api/core/v1"
+	apierrors "k8s.io/apimachinery/pkg/api/errors"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
 	"k8s.io/apimachinery/pkg/fields"
 	"k8s.io/apimachinery/pkg/runtime"
 	"k8s.io/apimachinery/pkg/runtime/schema"
+	"k8s.io/apimachinery/pkg/types"
 	"k8s.io/client-go/dynamic"
 	"k8s.io/client-go/metadata"
 	"k8s.io/client-go/rest"
@@ -130,6 +133,22 @@ func (c *Client) Pod(ctx context.Context, namespace, name, uid string) (metav1.O
 	ctx, cancel := context.WithTimeout(ctx, RequestTimeout)
 	defer cancel()
 	return c.Metadata.Resource(PodResource).Namespace(namespace).Get(ctx, name, metav1.GetOptions{})
+}
+
+// Annotate sets an annotation of a pod on this node, unless the pod is gone. uid may be "".
+func (c *Client) Annotate(ctx context.Context, namespace, name string, uid types.UID, key, value string) error {
+	patch, err := json.Marshal(map[string]any{"metadata": metav1.ObjectMeta{UID: uid, Annotations: map[string]string{key: value}}})
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, RequestTimeout)
+	defer cancel()
+	// By the status, so that agents need no right to change pods.
+	_, err = c.Metadata.Resource(PodResource).Namespace(namespace).Patch(ctx, name, types.MergePatchType, patch, metav1.PatchOptions{}, "status")
+	if apierrors.IsNotFound(err) {
+		return nil
+	}
+	return err
 }
 
 // IsOf reports whether a record written at this time is that of a pod, not of an earlier one with its name. uid is what the runtime passed to the plugin.

@@ -15,7 +15,6 @@ import (
 	current "github.com/containernetworking/cni/pkg/types/100"
 	"github.com/containernetworking/cni/pkg/types/create"
 	nad "github.com/k8snetworkplumbingwg/network-attachment-definition-client/pkg/apis/k8s.cni.cncf.io/v1"
-	apierrors "k8s.io/apimachinery/pkg/api/errors"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
 	"k8s.io/apimachinery/pkg/types"
@@ -73,7 +72,7 @@ func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (state.Status, err
 			want, err = primaryStatus(a)
 		}
 		if want != "" && pod.GetAnnotations()[nad.NetworkStatusAnnot] != want {
-			err = t.patchStatus(ctx, pod, want)
+			err = t.Annotate(ctx, pod.GetNamespace(), pod.GetName(), pod.GetUID(), nad.NetworkStatusAnnot, want)
 		}
 		if err != nil {
 			errs = append(errs, fmt.Errorf("pod %s: %w", name, err))
@@ -83,22 +82,6 @@ func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (state.Status, err
 		t.warnMissing(ctx, recorded, *conf)
 	}
 	return state.Status{}, errors.Join(errs...)
-}
-
-// patchStatus writes the annotation network-status of a pod.
-func (t *Task) patchStatus(ctx context.Context, pod metav1.Object, want string) error {
-	patch, err := json.Marshal(map[string]any{"metadata": map[string]any{"uid": pod.GetUID(), "annotations": map[string]string{nad.NetworkStatusAnnot: want}}})
-	if err != nil {
-		return err
-	}
-	ctx, cancel := context.WithTimeout(ctx, kube.RequestTimeout)
-	defer cancel()
-	// By the status, so that agents need no right to change pods.
-	_, err = t.Metadata.Resource(kube.PodResource).Namespace(pod.GetNamespace()).Patch(ctx, pod.GetName(), types.MergePatchType, patch, metav1.PatchOptions{}, "status")
-	if apierrors.IsNotFound(err) {
-		return nil
-	}
-	return err
 }
 
 // networkStatus returns the annotation of a pod with secondary networks.

@@ -32,8 +32,8 @@ func TestOwnerKind(t *testing.T) {
 		if err := r.Pods.GetStore().Add(pod); err != nil {
 			t.Fatal(err)
 		}
-		if got, err := r.OwnerKind(t.Context(), "shop/db-0", ""); got != tt.want || err != nil {
-			t.Errorf("%v: %q, %v", tt.owner, got, err)
+		if got, err := r.Owner(t.Context(), client.Interface{Pod: client.Pod{Name: "shop/db-0"}}); got.Kind != tt.want || err != nil {
+			t.Errorf("%v: %+v, %v", tt.owner, got, err)
 		}
 	}
 }

@@ -1,5 +1,6 @@
 // Package podnetworks answers the questions of plugins about a pod: to which secondary networks it asks to be attached by
-// the annotation k8s.v1.cni.cncf.io/networks, and which pool it has chosen. It is no task, and writes nothing.
+// the annotation k8s.v1.cni.cncf.io/networks, which pool it has chosen, and who owns its interfaces. It is no task, and
+// writes only events.
 package podnetworks
 
 import (
@@ -13,6 +14,7 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
 	"github.com/underlay-cni/underlay/ipam/client"
+	"github.com/underlay-cni/underlay/pkg/agent/event"
 	"github.com/underlay-cni/underlay/pkg/agent/kube"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/kubepolicy"
@@ -25,7 +27,8 @@ const retryInterval = 500 * time.Millisecond
 // Resolver answers; see the package comment. It is safe for concurrent use.
 type Resolver struct {
 	*kube.Client
-	State *state.Store
+	State  *state.Store
+	Events *event.Log
 	// PrimaryNetwork is the name in the datastore of the primary network of pods; "" if they have one of another project.
 	PrimaryNetwork string
 }
@@ -62,7 +65,7 @@ func (r *Resolver) PodNetworks(ctx context.Context, pod, uid string) ([]client.P
 		}
 		used[s.InterfaceRequest] = s.InterfaceRequest != ""
 	}
-	out := make([]client.PodNetwork, len(selections))
+	out, names := make([]client.PodNetwork, len(selections)), interfaceNames(selections)
 	for i, s := range selections {
 		config, err := r.config(ctx, s, namespace)
 		if err != nil {
@@ -74,11 +77,7 @@ func (r *Resolver) PodNetworks(ctx context.Context, pod, uid string) ([]client.P
 		if out[i].Config, err = r.resolvePools(ctx, meta, out[i].Config); err != nil {
 			return nil, err
 		}
-		for n := i + 1; out[i].IfName == ""; n++ {
-			if name := fmt.Sprintf("net%d", n); !used[name] {
-				out[i].IfName, used[name] = name, true
-			}
-		}
+		out[i].IfName = names[i]
 	}
 	return out, nil
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
+	"slices"
 	"strings"
 
 	nad "github.com/k8snetworkplumbingwg/network-attachment-definition-client/pkg/apis/k8s.cni.cncf.io/v1"
@@ -42,6 +43,22 @@ func parseSelections(text, namespace string) (all []nad.NetworkSelectionElement,
 		}
 	}
 	return all, nil
+}
+
+// interfaceNames returns the interface of each selection: the requested one, else net1, net2 ... by its position, as with Multus.
+func interfaceNames(all []nad.NetworkSelectionElement) []string {
+	names := make([]string, len(all))
+	for i, s := range all {
+		names[i] = s.InterfaceRequest
+	}
+	for i := range names {
+		for n := i + 1; names[i] == ""; n++ {
+			if name := fmt.Sprint("net", n); !slices.Contains(names, name) {
+				names[i] = name
+			}
+		}
+	}
+	return names
 }
 
 // podNetwork combines a selection with the configuration of its network.

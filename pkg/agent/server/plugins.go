@@ -55,8 +55,8 @@ type Pods interface {
 	ChoosePool(ctx context.Context, pod, uid, own string) (client.Choice, error)
 	// PodNetworks returns the secondary networks of a pod.
 	PodNetworks(ctx context.Context, pod, uid string) ([]client.PodNetwork, error)
-	// OwnerKind returns the kind of owner that a pod stands for; "" if it reserves nothing.
-	OwnerKind(ctx context.Context, pod, uid string) (ipam.OwnerKind, error)
+	// Owner returns the workload that an interface belongs to, or why the pod may not have it.
+	Owner(ctx context.Context, i client.Interface) (client.Owner, error)
 	// CheckRequested returns an error if the owner of a claim is a pod that may not request its addresses.
 	CheckRequested(ctx context.Context, q client.Claim) error
 }
@@ -161,10 +161,10 @@ func (s Plugins) handle(ctx context.Context, q client.Request) (r client.Respons
 		if err == nil {
 			err = s.Claimer.Claim(ctx, *q.Claim)
 		}
-	case q.OwnerKind != nil && s.Pods == nil:
-		r.OwnerKind = ipam.OwnerName
-	case q.OwnerKind != nil:
-		r.OwnerKind, err = s.Pods.OwnerKind(ctx, q.OwnerKind.Name, q.OwnerKind.UID)
+	case q.Owner != nil && s.Pods == nil:
+		r.Owner.Kind = ipam.OwnerName
+	case q.Owner != nil:
+		r.Owner, err = s.Pods.Owner(ctx, *q.Owner)
 	case q.Count != nil && s.Counter == nil:
 		err = errors.New("the agent of this node has no datastore")
 	case q.Count != nil:

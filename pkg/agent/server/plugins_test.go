@@ -86,8 +86,8 @@ func (pods) PodNetworks(_ context.Context, pod, uid string) ([]client.PodNetwork
 	return []client.PodNetwork{{Name: pod + " " + uid}}, nil
 }
 
-func (pods) OwnerKind(_ context.Context, pod, _ string) (ipam.OwnerKind, error) {
-	return map[string]ipam.OwnerKind{"ns/db-0": ipam.OwnerStatefulSet}[pod], nil
+func (pods) Owner(_ context.Context, i client.Interface) (client.Owner, error) {
+	return client.Owner{Kind: map[string]ipam.OwnerKind{"ns/db-0": ipam.OwnerStatefulSet}[i.Pod.Name]}, nil
 }
 
 func (pods) CheckRequested(_ context.Context, q client.Claim) error {

@@ -1410,6 +1410,11 @@ spec:
               NetworkSpec has the type of a network, the settings of that type in the member of its name, and the settings that all
               types have.
             properties:
+              allowPersistentIPs:
+                description: |-
+                  AllowPersistentIPs lets a pod name an IPAMClaim, which then owns its addresses and MAC. If ipam-extensions of KubeVirt is
+                  installed, it creates one for each virtual machine. Machines keep their addresses without it, too.
+                type: boolean
               conflictDetection:
                 description: |-
                   ConflictDetection says how a new container looks for another machine with its address. The default is Fast on the
@@ -2001,6 +2006,10 @@ spec:
                 could probe; remove it
               rule: self.?conflictDetection.orValue('Disabled') == 'Disabled' || !(self.type
                 in ['HostGW', 'VXLAN']) && self.?ipvlan.?mode.orValue('L2') == 'L2'
+            - fieldPath: .allowPersistentIPs
+              message: the addresses of HostGW and VXLAN belong to nodes; remove it
+              rule: '!self.?allowPersistentIPs.orValue(false) || !(self.type in [''HostGW'',
+                ''VXLAN''])'
           status:
             description: NetworkStatus is written by the controller.
             properties:

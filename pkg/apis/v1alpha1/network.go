@@ -68,6 +68,7 @@ type NetworkList struct {
 // +kubebuilder:validation:XValidation:rule="!has(self.ipvlan) || !has(self.ipvlan.services) && !self.ipvlan.?hostAccess.orValue(false) || has(self.ipam) && (has(self.guard) || self.ipvlan.flag == 'Bridge')",fieldPath=".ipvlan",message="services and hostAccess need ipam, and either flag Bridge or guard"
 // +kubebuilder:validation:XValidation:rule="!has(self.macPrefix) || self.type != 'IPVlan'",fieldPath=".macPrefix",message="an ipvlan link has the MAC of its parent; remove it"
 // +kubebuilder:validation:XValidation:rule="self.?conflictDetection.orValue('Disabled') == 'Disabled' || !(self.type in ['HostGW', 'VXLAN']) && self.?ipvlan.?mode.orValue('L2') == 'L2'",fieldPath=".conflictDetection",message="the containers of this network share no link on which they could probe; remove it"
+// +kubebuilder:validation:XValidation:rule="!self.?allowPersistentIPs.orValue(false) || !(self.type in ['HostGW', 'VXLAN'])",fieldPath=".allowPersistentIPs",message="the addresses of HostGW and VXLAN belong to nodes; remove it"
 type NetworkSpec struct {
 	// Type says how containers are connected.
 	// +unionDiscriminator
@@ -96,6 +97,11 @@ type NetworkSpec struct {
 	// IPAM says where addresses come from. Without it, the interfaces of containers have none.
 	// +optional
 	IPAM *IPAM `json:"ipam,omitempty"`
+
+	// AllowPersistentIPs lets a pod name an IPAMClaim, which then owns its addresses and MAC. If ipam-extensions of KubeVirt is
+	// installed, it creates one for each virtual machine. Machines keep their addresses without it, too.
+	// +optional
+	AllowPersistentIPs bool `json:"allowPersistentIPs,omitempty"`
 
 	// Tenant is that of the pool.
 	// +optional

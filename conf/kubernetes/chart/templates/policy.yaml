@@ -81,3 +81,42 @@ metadata:
 spec:
   policyName: underlay-network-status
   validationActions: [Deny]
+---
+# A launcher gets the addresses of its virtual machine, and the objects of KubeVirt name it only after its ADD. So whoever may not change the
+# machine may not make a pod its launcher, or the target of its migration. Agents take no pod without this label for one.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: underlay-launchers
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    objectSelector:
+      matchExpressions: [{key: kubevirt.io/created-by, operator: Exists}]
+    resourceRules:
+      - {apiGroups: [""], apiVersions: ["*"], resources: [pods], operations: [CREATE, UPDATE]}
+  matchConditions:
+    - name: launcher
+      expression: object.metadata.?ownerReferences.orValue([]).exists(r, r.kind == 'VirtualMachineInstance')
+  validations:
+    - expression: >-
+        oldObject != null && oldObject.metadata.?ownerReferences == object.metadata.?ownerReferences &&
+        ['kubevirt.io/created-by', 'kubevirt.io/migrationJobUID'].all(k, oldObject.metadata.?labels[?k] == object.metadata.?labels[?k]) ||
+        authorizer.group('kubevirt.io').resource('virtualmachineinstances').namespace(request.namespace).check('update').allowed()
+      reason: Forbidden
+      message: only those who may update VirtualMachineInstances may make a pod the launcher of one
+    - expression: >-
+        !object.metadata.?annotations[?'underlay-cni.github.io/migration-source-ready'].hasValue() ||
+        oldObject != null && oldObject.metadata.?ownerReferences == object.metadata.?ownerReferences &&
+        oldObject.metadata.?labels[?'kubevirt.io/created-by'] == object.metadata.?labels[?'kubevirt.io/created-by'] &&
+        oldObject.metadata.?annotations[?'underlay-cni.github.io/migration-source-ready'] == object.metadata.?annotations[?'underlay-cni.github.io/migration-source-ready']
+      reason: Forbidden
+      message: remove the annotation underlay-cni.github.io/migration-source-ready; only the agent of the pod's node writes it
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: underlay-launchers
+spec:
+  policyName: underlay-launchers
+  validationActions: [Deny]

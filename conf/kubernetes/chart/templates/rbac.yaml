@@ -38,6 +38,13 @@ rules:
   - apiGroups: [events.k8s.io]
     resources: [events]
     verbs: [create]
+  # It checks what pods say about virtual machines and IPAMClaims, and follows the migrations of the machines on its node.
+  - apiGroups: [kubevirt.io]
+    resources: [virtualmachineinstances, virtualmachineinstancemigrations]
+    verbs: [get, list, watch]
+  - apiGroups: [k8s.cni.cncf.io]
+    resources: [ipamclaims]
+    verbs: [get]
   # An agent watches its own Node, removes the startup taint, and sets the condition NetworkUnavailable. A role cannot
   # name the Node of a token.
   - apiGroups: [""]
