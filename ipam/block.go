@@ -37,6 +37,10 @@ type BlockOnNode struct {
 	MAC   string
 	// Reservation for Owner.
 	Reservation Reservation
+	// Role of the address, for a block of one address.
+	Role Role
+	// Released: the address is in cooldown because its container has ended. It is not only kept for an ADD.
+	Released bool
 }
 
 // Usage of a pool on this node.

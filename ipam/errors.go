@@ -137,7 +137,7 @@ type AskAgentError struct {
 	// Fallback: the node has an address, but the cluster may have a better one, which is not in cooldown. The address
 	// of the node is used if the agent finds none, or does not answer soon.
 	Fallback bool
-	// Reserve: the pool is sticky, and the ledger lacks an address that is reserved for this interface of the owner.
+	// Reserve: the owner reserves its addresses, and the ledger lacks an address that is reserved for this interface of the owner.
 	Reserve bool
 }
 

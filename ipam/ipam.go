@@ -71,6 +71,8 @@ type AddressRecord struct {
 	Until time.Time `json:"until,omitzero"`
 	// Reservation for Owner. In state Cooldown, no other interface gets the address before Until.
 	Reservation Reservation `json:"reservation,omitzero"`
+	// Role, only in state Allocated.
+	Role Role `json:"role,omitempty"`
 	// Reason why the address is quarantined.
 	Reason string `json:"reason,omitempty"`
 	// Requested: the attachment requested this very address.

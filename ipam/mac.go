@@ -38,11 +38,11 @@ func DeriveMAC(prefix, network, seed string, addr netip.Addr) (string, error) {
 }
 
 // macSeed returns the seed of DeriveMAC. It is the UID of the pool, the same on all nodes, if an address may move
-// between nodes (sticky pool, VXLAN segment), or if the prefix has three octets: with the three that remain, seeds
+// between nodes (reservation, VXLAN segment), or if the prefix has three octets: with the three that remain, seeds
 // that differ between hosts would make MACs collide too often.
 func (r AllocateRequest) macSeed() string {
 	threeOctets := strings.Count(r.MACPrefix, ":") == 2
-	if r.Pool.UID != "" && (r.Pool.Sticky || r.Shared.Segment.VNI != 0 || threeOctets) {
+	if r.Pool.UID != "" && (r.Pool.Sticky || r.Kind.AlwaysReserves() || r.Shared.Segment.VNI != 0 || threeOctets) {
 		return r.Pool.UID
 	}
 	return r.MACSeed

@@ -18,3 +18,13 @@ func (m Machine) IsZero() bool { return m.UID == "" }
 
 // IsLauncher reports whether a pod, "namespace/name", has the name of one in which KubeVirt runs a machine.
 func IsLauncher(pod string) bool { return strings.Contains(pod, "/virt-launcher-") }
+
+// Role of an allocated address in a live migration; "" for none.
+type Role string
+
+const (
+	// RoleStandby: the machine does not run in the pod yet.
+	RoleStandby Role = "standby"
+	// RoleTakesOver: it does, and this node has yet to become the holder of the block.
+	RoleTakesOver Role = "takesOver"
+)

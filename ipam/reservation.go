@@ -5,7 +5,7 @@ import (
 	"strings"
 )
 
-// Reservation ties an address of a sticky pool to one interface of an owner. The record that has it names the owner.
+// Reservation ties an address to one interface of an owner. The record that has it names the owner.
 // The zero value is none.
 type Reservation struct {
 	Kind OwnerKind `json:"kind"`
@@ -13,6 +13,8 @@ type Reservation struct {
 	Interface string `json:"interface"`
 	// MAC that the interface gets, unless it requests or inherits one; "" if none was derived for it.
 	MAC string `json:"mac,omitempty"`
+	// Instance is Machine.UID of the virtual machine that has the address, or had it last. Only its pods get the address from a ledger.
+	Instance string `json:"instance,omitempty"`
 	// Used: a container of the owner has run with the address. Until then the owner may get another one instead.
 	Used bool `json:"used,omitempty"`
 }

@@ -475,9 +475,9 @@ spec:
     - name: sameMetadata
       expression: object != null && oldObject != null && ['labels', 'finalizers', 'ownerReferences'].all(k, object.metadata[?k] == oldObject.metadata[?k])
   validations:
-    - expression: "variables.node != '' && ((oldObject == null || oldObject.spec.?node.orValue('') in ['', variables.node]) && (object == null || object.spec.?node.orValue('') in ['', variables.node]) || variables.sameMetadata && ['pool', 'poolUID', 'cidr', 'node', 'ledger', 'owner', 'namespace', 'inUse', 'mac', 'reservation', 'reservedAt'].all(k, object.spec[?k] == oldObject.spec[?k]))"
+    - expression: "variables.node != '' && ((oldObject == null || oldObject.spec.?node.orValue('') in ['', variables.node] && oldObject.spec.?standby.orValue('') == '') && (object == null || object.spec.?node.orValue('') in ['', variables.node] && object.spec.?standby.orValue('') == '') || variables.sameMetadata && ['pool', 'poolUID', 'cidr', 'owner', 'namespace', 'reservedAt'].all(k, object.spec[?k] == oldObject.spec[?k]) && ['interface', 'instance'].all(k, object.spec.?reservation[?k] == oldObject.spec.?reservation[?k]) && (['node', 'ledger', 'inUse', 'mac', 'reservation'].all(k, object.spec[?k] == oldObject.spec[?k]) && (oldObject.spec.?standby.orValue('') == object.spec.?standby.orValue('') || oldObject.spec.?standby.orValue('') in ['', variables.node] && object.spec.?standby.orValue('') in ['', variables.node]) || oldObject.spec.?node.orValue('') == variables.node && oldObject.spec.?standby.orValue('') != '' && (object.spec.?node.orValue('') == oldObject.spec.?node.orValue('') && object.spec.?standby.orValue('') == oldObject.spec.?standby.orValue('') || object.spec.?node.orValue('') == oldObject.spec.?standby.orValue('') && object.spec.?standby.orValue('') == '') || oldObject.spec.?standby.orValue('') == variables.node && object.spec.?node.orValue('') == oldObject.spec.?standby.orValue('') && object.spec.?standby.orValue('') == oldObject.spec.?node.orValue('')))"
       reason: Forbidden
-      message: an agent may change only the blocks of its own node
+      message: an agent may change only the blocks of its own node, and has to keep the other node of a live migration
 ---
 # Source: underlay/templates/policy.yaml
 apiVersion: admissionregistration.k8s.io/v1

@@ -26,7 +26,7 @@ import (
 // writes are the key prefixes that a node's agent needs to write. The leader writes all
 // keys, so a node that may write all of them can become the leader.
 var writes = []string{"/underlay/session/node/", "/underlay/ipblocks/", "/underlay/nodeendpoints/", "/underlay/nodestates/",
-	"/underlay/pool-block/", "/underlay/node-block/", "/underlay/owner-block/"}
+	"/underlay/pool-block/", "/underlay/node-block/", "/underlay/standby-block/", "/underlay/owner-block/"}
 
 // enableAuth starts an etcd on the host with two users: operator, who may write all our
 // keys, and node, who may write only a node's keys.

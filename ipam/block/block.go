@@ -1,9 +1,9 @@
 // Package block implements the protocol by which at most one node holds each block of a pool: nodes claim, release
 // and adopt blocks. The record of a block is its object in the datastore, never its entry in the ledger.
 //
-// Two nodes do not allocate from the same block, even if requests are delayed, responses are lost, or a process is killed. The rules
-// that ensure this are documented at `type step` in decide.go. The guarantee does not hold in three cases, which Sync reports as
-// Conflict:
+// Two nodes do not allocate from the same block, except to the two pods of a virtual machine that migrates, even if requests are delayed,
+// responses are lost, or a process is killed. The rules that ensure this are documented at `type step` in decide.go. The guarantee
+// does not hold in three cases, which Sync reports as Conflict:
 //
 //   - A node that was reported as switched off still runs; see Leader.RemoveNode.
 //   - A node that was removed from the cluster still runs, but cannot reach the datastore for ten minutes;
@@ -30,8 +30,10 @@ type Ledger interface {
 	// at least ten minutes. The record has no reservation, so an unused address loses the one that it has in the ledger.
 	AddBlock(ctx context.Context, poolUID string, cidr netip.Prefix, revision int64, owner string) error
 	// AddReserved is AddBlock for a block of one address, and gives the address the reservation of its record, which may be none.
-	// An address that is quarantined, or allocated to another owner, does not change.
+	// An address that is quarantined, or allocated to another owner or instance, does not change.
 	AddReserved(ctx context.Context, poolUID string, cidr netip.Prefix, revision int64, owner string, r ipam.Reservation) error
+	// SetTakesOver gives the allocated address of a block ipam.RoleTakesOver if it has no role, or takes that role away.
+	SetTakesOver(ctx context.Context, poolUID string, cidr netip.Prefix, pending bool) error
 	// StopAllocating marks a block as releasing, so that no more addresses are allocated from it. If one of its
 	// addresses is in use, it returns false and changes nothing.
 	StopAllocating(ctx context.Context, poolUID string, cidr netip.Prefix) (bool, error)

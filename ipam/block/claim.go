@@ -24,8 +24,10 @@ type Request struct {
 	Addresses []netip.Addr
 	// Owner is the pod ("namespace/name") or container.
 	Owner string
-	// Reservation has Kind and Interface if the addresses are to be reserved for Owner.
+	// Reservation has Kind and Interface, and for a virtual machine Instance, if the addresses are to be reserved for Owner.
 	Reservation ipam.Reservation
+	// Standby: the ADD is that of the target of a live migration. It gets the addresses that the instance has on another node.
+	Standby bool
 	// MAC returns that of a new reservation, for its first address. It may be nil.
 	MAC func(netip.Addr) (string, error)
 	// Awaits is the address of the RemoteAddressError that the last attempt has returned; zero for none.
@@ -65,7 +67,7 @@ func (m *Manager) Claim(ctx context.Context, req Request) error {
 		requested[i] = a
 	}
 	var err error
-	if !req.Reservation.IsZero() && p.Sticky {
+	if !req.Reservation.IsZero() && p.Sticky || req.Reservation.Kind.AlwaysReserves() {
 		err, requested = m.reserve(ctx, p, req, requested), nil
 	}
 	for i, a := range requested {

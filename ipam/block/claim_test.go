@@ -61,7 +61,7 @@ func TestDecide(t *testing.T) {
 		{name: "recovering, in use, another node's", local: inUse, read: other, recovering: true, want: stepClaim},
 		{name: "recovering, releasing", local: releasing, read: other, recovering: true, want: stepRemove},
 	} {
-		if got := decide(c.local, c.read, me, c.surplus, c.recovering); got != c.want {
+		if got := decide(me.Node, c.local, c.read, me, c.surplus, c.recovering); got != c.want {
 			t.Errorf("%s: %d, want %d", c.name, got, c.want)
 		}
 	}

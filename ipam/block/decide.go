@@ -7,7 +7,7 @@ import (
 
 // step is the next step for a block.
 //
-// Four rules keep two nodes from using one address, even if requests are delayed, responses are lost, or
+// Five rules keep two nodes from using one address, even if requests are delayed, responses are lost, or
 // a process is killed between two steps:
 //
 //   - Claim: the ledger gets a block only after the datastore has confirmed that this node created or
@@ -20,6 +20,11 @@ import (
 //     reserves it for its owner, by compare-and-swap.
 //   - If a record names another node, the node removes the block from its ledger. Containers keep the
 //     addresses that they have in it.
+//   - Standby: a record that is reserved for an instance of a virtual machine may name one more node, for a live
+//     migration. That node claims, adopts and releases by the rules above, but writes only the field Standby. Each write
+//     keeps the other node: a standby that takes over swaps the two, and a holder that releases the block hands it to
+//     the standby. A ledger allocates the address only to the instance that the record names, and that does not
+//     change while there is a standby. See standby.go.
 //
 // A Hint only says which record to create or to read. So a wrong one costs a request, and never an address.
 type step int
@@ -33,14 +38,16 @@ const (
 )
 
 // decide returns the next step for a block. ledgerBlock is the block in the ledger; record is its datastore record, which
-// may be out of date. Either may be zero. want is the record that the block should have if this node holds it.
-// If the node is not recovering:
+// may be out of date. Either may be zero. want is the record that the block should have if this node holds it, or is
+// its standby. A record is this node's if it names it as either. If the node is not recovering:
 //
 //	ledger \ record   this node's              another node's   reserved or missing
 //	in use            none or claim            conflict         claim
 //	releasing         release                  remove           remove
 //	unused            release, none or claim   remove           remove
 //	not in ledger     release or claim         none             none
+//
+// There is no conflict if the record is of the same virtual machine and has no standby: want then has this node as its standby.
 //
 // Where a cell has several steps, the first one that applies is taken: release if the block is not needed, none if the record is
 // up to date, otherwise claim.
@@ -52,16 +59,16 @@ const (
 // recovering: the datastore was restored from a backup, or this node was removed and returns. The node claims the blocks that its
 // containers use, whatever their records say, and the unused blocks of its ledger that no other node holds. If another node holds
 // a block that is unused here, this node removes it from its ledger, because containers of the other node may use it.
-func decide(ledgerBlock ipam.BlockOnNode, record datastore.Block, want datastore.BlockSpec, surplus, recovering bool) step {
-	thisNode := record.Node == want.Node
-	upToDate := ledgerBlock.Claimed && record.Revision == ledgerBlock.Revision && record.BlockSpec == want
-	unneeded := surplus || releaseRequested(record)
+func decide(node datastore.NodeID, ledgerBlock ipam.BlockOnNode, record datastore.Block, want datastore.BlockSpec, surplus, recovering bool) step {
+	thisNode := record.Names(node)
+	upToDate := ledgerBlock.Claimed && record.Revision == ledgerBlock.Revision && record.BlockSpec == want && ledgerBlock.Role != ipam.RoleTakesOver
+	unneeded := surplus || releaseRequested(record, node)
 	switch {
 	case ledgerBlock.InUse > 0:
 		switch {
 		case upToDate:
 			return stepNone
-		case thisNode, record.Node == "", recovering:
+		case record.Node == node, record.Node == "", want.Standby != "", recovering:
 			return stepClaim
 		}
 		return stepConflict
@@ -89,6 +96,11 @@ func decide(ledgerBlock ipam.BlockOnNode, record datastore.Block, want datastore
 	return stepNone
 }
 
-// releaseRequested reports whether this node must release the block if no container uses it: the record is being deleted, or
-// another node has set ReleaseRequestedAt.
-func releaseRequested(r datastore.Block) bool { return r.Deleting || !r.ReleaseRequestedAt.IsZero() }
+// releaseRequested reports whether a node must release the block if no container uses it: the record is being deleted, or
+// another node has asked for that.
+func releaseRequested(r datastore.Block, node datastore.NodeID) bool {
+	if r.Standby == node {
+		return r.Deleting || r.StandbyReleaseRequested
+	}
+	return r.Deleting || !r.ReleaseRequestedAt.IsZero()
+}

@@ -33,6 +33,13 @@ type rules struct {
 	restore  bool // the datastore may be restored from a backup
 	survive  bool // and writes from before the restore may arrive after it
 	file     bool // after a boot, a node may start from its state file, without the datastore
+	machine  bool // instance 1 of a virtual machine runs on the first node, and migrates to any node at any time
+	passive  bool // it does not arrive in a target at once, which makes three times as many worlds
+	oneWay   bool // it does not come back to the first node
+	restarts bool // instance 2 of the machine starts
+	others   bool // containers of other owners start, and the machine is deleted
+	third    bool // there is a third node
+	apart    bool // the record may change between the two lists of a node's blocks, as holder and as standby
 	broken   precaution
 }
 
@@ -55,6 +62,20 @@ const (
 	noRecordFirst             // a container gets the address before the record has its reservation
 	noOwnerCheck              // the controller ends the reservation of an owner that exists
 	noFileFirst               // the state file drops a block only after its record is deleted
+
+	noKeepStandby    // an update by the holder drops the standby
+	noHandOver       // a holder that releases the block leaves it to no node
+	noLeaderHandOver // so does the removal of the holder
+	noSwapToTakeOver // a standby that takes over drops the source
+	noKeepHolder     // a standby that releases the block drops the holder, too
+	noOneStandby     // a second standby replaces the first
+	noSameInstance   // a node becomes the standby of another instance
+	noInstanceInADD  // the ledger allocates to another instance than that of the reservation
+	noWaitForStandby // the holder starts another instance while there is a standby
+	noListStandby    // a node does not list the records that name it as standby
+	noRemoveStandby  // a removed node stays the standby
+	noJoinInRecovery // a standby that recovers replaces the holder
+	noTakeOver       // the ledger does not tell that the machine has arrived
 )
 
 // An explorer visits all worlds that can follow from an empty one, in breadth-first
@@ -71,41 +92,52 @@ type explorer struct {
 	first  []int32 // index in fair of each world's first entry
 }
 
+const noHost = 3
+
 type found struct {
 	from int32
-	host int8 // 2 for none
+	host int8 // noHost for none
 	text string
+}
+
+// nodes returns the number of hosts.
+func (r *rules) nodes() int {
+	if r.third {
+		return 3
+	}
+	return 2
 }
 
 // next calls add with all worlds that can follow.
 func (x *explorer) next(s *world, add func(t *world, fair bool, host int8, text string)) {
-	for n := range s.hosts {
+	for n := range x.nodes() {
 		// Only the node itself sees changes of its ledger, so they need not be
 		// interleaved with other steps.
 		if x.beside && n == 0 {
 			continue // its other operation sees them, and may read what the other node writes meanwhile
 		}
-		if s.hosts[n].op.call.kind >= addBlock || n == 0 && s.second.call.kind >= addBlock {
+		if s.hosts[n].op.call.kind >= addBlock || n == 0 && !x.third && s.second().call.kind >= addBlock || x.machine && s.isDoomed(s.hosts[n].op.call) {
 			x.nextOfHost(s, int8(n), add)
 			return
 		}
 	}
-	for n := range s.hosts {
+	for n := range x.nodes() {
 		x.nextOfHost(s, int8(n), add)
 	}
 	for i, c := range s.late {
 		if c.kind != noCall {
 			t := *s
 			t.late[i] = call{}
-			add(&t, true, 2, "a late write is lost")
+			add(&t, true, noHost, "a late write is lost")
 			x.write(&t, c)
-			add(&t, true, 2, "a late "+callNames[c.kind]+" arrives")
+			add(&t, true, noHost, "a late "+callNames[c.kind]+" arrives")
 		}
 	}
-	if s.promised != 0 && s.hosts[0].live != s.promised+1 && s.hosts[1].live != s.promised+1 {
+	runs := slices.ContainsFunc(s.hosts[:], func(h host) bool { return h.live == s.promised+1 })
+	if s.promised != 0 && !runs && (!x.machine || x.others) {
 		t := *s
 		t.promised = 0
-		add(&t, true, 2, "the owner is deleted")
+		add(&t, true, noHost, "the owner is deleted")
 	}
 	if x.restore {
 		x.backup(s, add)
@@ -113,8 +145,13 @@ func (x *explorer) next(s *world, add func(t *world, fair bool, host int8, text 
 	if x.stale && s.old != s.record {
 		t := *s
 		t.old = s.record
-		add(&t, true, 2, "the cache catches up")
+		add(&t, true, noHost, "the cache catches up")
 	}
+}
+
+// isDoomed reports whether a call is the swap of a revision that the record no longer has. It fails at any time.
+func (s *world) isDoomed(c call) bool {
+	return (c.kind == updateBlock || c.kind == deleteBlock) && c.record.rev != s.record.rev
 }
 
 // backup creates a backup, and later restores the datastore from it.
@@ -123,27 +160,29 @@ func (x *explorer) backup(s *world, add func(*world, bool, int8, string)) {
 	switch s.phase {
 	case noBackup:
 		t.phase, t.old = backup, s.record
-		add(&t, false, 2, "a backup is made")
+		add(&t, false, noHost, "a backup is made")
 	case backup:
 		t.phase, t.record, t.old = restored, s.old, record{}
 		if !x.survive {
 			t.late = [2]call{}
 		}
-		for n := range t.hosts {
+		for n := range x.nodes() {
 			t.hosts[n].op, t.hosts[n].memory = operation{}, memory{hold: mustRecover}
 			if x.broken == noHold {
 				t.hosts[n].memory.hold = normal
 			}
 		}
-		add(&t, false, 2, "the datastore is restored")
+		add(&t, false, noHost, "the datastore is restored")
 	}
 }
 
 var callNames = [...]string{askHint: "hint", readBlock: "read", listBlocks: "list", createBlock: "create", updateBlock: "swap", deleteBlock: "delete",
-	addBlock: "AddBlock", addReserved: "AddReserved", stopAllocating: "StopAllocating", removeBlock: "RemoveBlock", setBlocks: "SetBlocks"}
+	addBlock: "AddBlock", addReserved: "AddReserved", stopAllocating: "StopAllocating", removeBlock: "RemoveBlock", setBlocks: "SetBlocks",
+	setRole: "SetTakesOver"}
 
 var opNames = [...]string{syncIdle: "Sync, no spares needed", syncBusy: "Sync, a spare needed", claimAny: "Claim", claimNamed: "Claim of the address",
-	removeOther: "RemoveNode of the other", recoverAll: "Recover", endReservations: "EndReservations"}
+	claimStandby: "Claim as standby", claimRestart: "Claim for instance 2",
+	removeOther: "RemoveNode of another", recoverAll: "Recover", endReservations: "EndReservations"}
 
 func (x *explorer) nextOfHost(s *world, n int8, add func(*world, bool, int8, string)) {
 	h := &s.hosts[n]
@@ -155,10 +194,10 @@ func (x *explorer) nextOfHost(s *world, n int8, add func(*world, bool, int8, str
 	}
 	if h.live != 0 {
 		t := *s
-		t.hosts[n].live = 0
+		t.hosts[n].live, t.hosts[n].instance, t.hosts[n].role = 0, 0, 0
 		t.hosts[n].block.owner = 0
 		if h.block.reserved != notReserved {
-			t.hosts[n].block.owner, t.hosts[n].block.reserved = h.live-1, reservedUsed
+			t.hosts[n].block.owner, t.hosts[n].block.reserved = h.live-1, h.block.reserved.used()
 		}
 		add(&t, true, n, "DEL")
 	} else if b := h.block; b.claimed && !b.releasing && !(x.returns && h.memory.hold == mustRecover) {
@@ -173,21 +212,48 @@ func (x *explorer) nextOfHost(s *world, n int8, add func(*world, bool, int8, str
 			}
 		}
 	}
+	if x.machine {
+		x.nextOfMachine(s, n, add)
+	}
 	x.operate(s, n, add)
 	if (x.broken == noTurns || x.beside) && n == 0 {
 		t := *s
-		t.hosts[n].op, t.second = t.second, t.hosts[n].op
+		t.hosts[n].op, *t.second() = *t.second(), t.hosts[n].op
 		operate := x.operate
 		if x.beside && t.hosts[n].op.kind == noOp {
 			operate = x.startClaim
 		}
 		operate(&t, n, func(t *world, fair bool, n int8, text string) {
 			u := *t
-			u.hosts[n].op, u.second = u.second, u.hosts[n].op
+			u.hosts[n].op, *u.second() = *u.second(), u.hosts[n].op
 			add(&u, fair, n, "meanwhile "+text)
 		})
 	}
 	x.accidents(s, n, add)
+}
+
+// nextOfMachine adds the ADDs of the pods of a virtual machine, and its arrival in a target. An abort is the DEL of a target.
+func (x *explorer) nextOfMachine(s *world, n int8, add func(*world, bool, int8, string)) {
+	h, b := &s.hosts[n], s.hosts[n].block
+	if h.role == roleStandby {
+		t := *s
+		t.hosts[n].role = roleTakesOver
+		add(&t, true, n, "TakeOver")
+	}
+	if h.live != 0 || s.promised == 0 || !b.claimed || b.releasing || b.reserved == notReserved || x.returns && h.memory.hold == mustRecover {
+		return
+	}
+	if t := *s; b.reserved.instance() == 1 && !(x.oneWay && n == 0) {
+		t.hosts[n].live, t.hosts[n].instance, t.hosts[n].role, t.hosts[n].block.owner = 2, 1, roleTakesOver, 0
+		if x.passive {
+			t.hosts[n].role = roleStandby
+		}
+		add(&t, true, n, "ADD of a target")
+	}
+	if t := *s; b.reserved.instance() == 2 || x.broken == noInstanceInADD {
+		t.hosts[n].live, t.hosts[n].instance, t.hosts[n].block.owner = 2, 2, 0
+		add(&t, true, n, "ADD of instance 2")
+	}
 }
 
 // operate starts an operation or runs its next call.
@@ -210,6 +276,8 @@ func (x *explorer) startClaim(s *world, n int8, add func(*world, bool, int8, str
 // owners returns the owners of containers: one without a name, or two in a sticky pool.
 func (x *explorer) owners() []int8 {
 	switch {
+	case x.machine && !x.others:
+		return nil
 	case x.mixed:
 		return []int8{0, 1}
 	case x.sticky:
@@ -225,7 +293,7 @@ func (x *explorer) start(s *world, n int8, add func(*world, bool, int8, string))
 		t.hosts[n].removed = false // it registers again
 		t.hosts[n].op = operation{kind: kind, owner: owner}
 		if kind == removeOther && x.broken == noMarkAgain {
-			t.hosts[1-n].removed = false
+			t.hosts[owner].removed = false
 		}
 		x.run(&t, int(n))
 		if c := t.hosts[n].op.call.kind; c == readBlock || c == listBlocks {
@@ -252,6 +320,14 @@ func (x *explorer) start(s *world, n int8, add func(*world, bool, int8, string))
 			}
 		}
 	}
+	if x.machine && s.promised != 0 && h.live == 0 {
+		if (!h.has() || h.block.reserved.instance() != 1) && !(x.oneWay && n == 0) { // else the ADD does not ask the agent
+			begin(claimStandby, 1)
+		}
+		if x.restarts && (!h.has() || h.block.reserved.instance() != 2) {
+			begin(claimRestart, 1)
+		}
+	}
 	if (n == 0 || s.hosts[0].off) && s.record.rev != 0 && s.record.node == 0 && (s.promised == 0 || x.broken == noOwnerCheck) {
 		begin(endReservations, 0)
 	}
@@ -260,10 +336,14 @@ func (x *explorer) start(s *world, n int8, add func(*world, bool, int8, string))
 		t.hosts[n].block = ledgerBlock{claimed: true}
 		add(&t, false, n, "starts with its file, without the datastore")
 	}
-	if s.hosts[1-n].removed {
-		begin(removeOther, 0)
+	objects := false // a node that has not had the time yet to clear its mark
+	for i, other := range s.hosts[:x.nodes()] {
+		if i != int(n) && other.removed {
+			begin(removeOther, int8(i))
+		}
+		objects = objects || i != int(n) && other.has() && !other.off && !(x.machine && s.record.names(i) && !s.record.isMarked(i))
 	}
-	if h.memory.marked != 0 && !h.memory.since && (!s.hosts[1-n].has() || s.hosts[1-n].off || x.broken == noTimeToObject) {
+	if h.memory.marked != 0 && !h.memory.since && (!objects || x.broken == noTimeToObject) {
 		t := *s
 		t.hosts[n].memory.since = true
 		add(&t, true, n, "ten minutes are over since it saw the mark")
@@ -281,12 +361,14 @@ func (h *host) has() bool { return h.live != 0 || h.block.claimed && !h.block.re
 // recovered reports whether, after a restore, all nodes have claimed again what they use,
 // and none is in the middle of that.
 func (x *explorer) recovered(s *world) bool {
-	for n := range s.hosts {
+	for n := range x.nodes() {
 		h := &s.hosts[n]
 		if h.memory.hold != normal && h.op.kind != noOp {
 			return false
 		}
-		if h.has() && !(s.record.node == int8(n)+1 && s.record.rev == h.block.rev && h.block.claimed) {
+		// With a standby, the other node may have written last.
+		written := s.record.rev == h.block.rev || s.record.standby != 0 && h.memory.hold != mustRecover && s.record.reserved == h.block.reserved
+		if h.has() && !(s.record.names(n) && written && h.block.claimed) {
 			return false
 		}
 	}
@@ -314,16 +396,21 @@ func (x *explorer) answerCall(s *world, n int8, add func(*world, bool, int8, str
 		}
 	case readBlock, listBlocks:
 		r := s.record
-		if c.record.node != 0 && r.node != c.record.node || c.record.owner != 0 && r.owner != c.record.owner {
+		selected := (c.record.node == 0 || r.node == c.record.node) && (c.record.standby == 0 || r.standby == c.record.standby)
+		if both := c.record.node != 0 && c.record.standby != 0; both {
+			selected = r.names(int(c.record.node) - 1)
+		}
+		if !selected || c.record.owner != 0 && r.owner != c.record.owner {
 			r = record{}
 		}
-		a := answer{record: r}
+		a := answer{record: x.misread(s, n, r)}
 		if r.rev == 0 && c.kind == readBlock {
 			a.code = notFound
 		}
 		t := *s
 		resume(&t, a, name)
 	case createBlock, updateBlock, deleteBlock:
+		c.record = x.miswrite(s, n, c.record)
 		t := *s
 		a := x.write(&t, c)
 		resume(&t, a, name)
@@ -348,6 +435,38 @@ func (x *explorer) answerCall(s *world, n int8, add func(*world, bool, int8, str
 		t := *s
 		resume(&t, x.local(&t, n, c), name)
 	}
+}
+
+// misread returns a record as a host would see it if it lacked a precaution of the standby.
+func (x *explorer) misread(s *world, n int8, r record) record {
+	switch op := s.hosts[n].op.kind; {
+	case x.broken == noOneStandby && op == claimStandby && !r.names(int(n)),
+		x.broken == noWaitForStandby && op == claimRestart:
+		r.standby = 0
+	case x.broken == noRemoveStandby && op == removeOther && r.standby == s.hosts[n].op.owner+1:
+		return record{}
+	case x.broken == noSameInstance && op == claimStandby && r.reserved != notReserved:
+		r.reserved = reservedFor(1)
+	}
+	return r
+}
+
+// miswrite returns the record that a host would write in place of r if it lacked a precaution of the standby.
+func (x *explorer) miswrite(s *world, n int8, r record) record {
+	old, me, h := s.record, n+1, &s.hosts[n]
+	handsOver := old.standby != 0 && r.node == old.standby && r.standby == 0
+	switch byLeader := h.op.kind == removeOther; {
+	case x.broken == noKeepStandby && old.node == me && r.node == me,
+		x.broken == noSwapToTakeOver && old.standby == me && r.node == me:
+		r.standby = 0
+	case x.broken == noHandOver && handsOver && !byLeader,
+		x.broken == noLeaderHandOver && handsOver && byLeader,
+		x.broken == noKeepHolder && old.standby == me && r.standby == 0 && r.node != me:
+		r.node = 0
+	case x.broken == noJoinInRecovery && h.op.kind == recoverAll && r.standby == me && old.standby != me:
+		r.node, r.standby = me, 0
+	}
+	return r
 }
 
 // send puts a write in flight.
@@ -402,7 +521,7 @@ func (x *explorer) local(s *world, n int8, c call) answer {
 		if h.live == 0 {
 			h.block.owner = c.record.owner
 		}
-		if h.live == 0 || h.live-1 == c.record.owner {
+		if h.live == 0 || h.live-1 == c.record.owner && (h.block.reserved == notReserved || h.block.reserved.instance() == c.record.reserved.instance()) {
 			h.block.reserved = c.record.reserved
 		}
 	case stopAllocating:
@@ -412,6 +531,12 @@ func (x *explorer) local(s *world, n int8, c call) answer {
 		h.block.releasing = x.broken != noLedgerFirst
 	case removeBlock:
 		h.block, h.file = ledgerBlock{}, h.file && x.broken != noFileFirst
+	case setRole:
+		if c.record.marked && h.live != 0 && h.role == 0 {
+			h.role = roleTakesOver
+		} else if !c.record.marked && h.role == roleTakesOver {
+			h.role = 0
+		}
 	case setBlocks:
 		h.file = c.record.marked || h.file && x.broken == noFileFirst
 	}
@@ -421,9 +546,11 @@ func (x *explorer) local(s *world, n int8, c call) answer {
 // accidents adds the faults: a killed agent, a lost ledger, and a host that goes down.
 func (x *explorer) accidents(s *world, n int8, add func(*world, bool, int8, string)) {
 	h := s.hosts[n]
-	if x.wrongly && !h.removed {
+	if x.wrongly && !h.removed && !(x.machine && s.faults > 0) {
 		t := *s
-		t.hosts[n].removed = true
+		if t.hosts[n].removed = true; x.machine {
+			t.faults++ // only once, which makes far fewer worlds
+		}
 		add(&t, true, n, "is removed by an operator")
 	}
 	if s.faults >= x.faults {
@@ -432,7 +559,9 @@ func (x *explorer) accidents(s *world, n int8, add func(*world, bool, int8, stri
 	happens := func(after host, text string) {
 		t := *s
 		t.faults++
-		t.hosts[n] = after
+		if t.hosts[n] = after; x.machine && after.ledger != h.ledger {
+			t.swapLedgers(h.ledger, after.ledger) // so that most worlds are the same, whichever host has had the fault
+		}
 		add(&t, false, n, text)
 	}
 	if h.block != (ledgerBlock{}) {
@@ -464,63 +593,120 @@ func (x *explorer) accidents(s *world, n int8, add func(*world, bool, int8, stri
 	}
 }
 
-func (s *world) newLedger() int8 { return max(s.hosts[0].ledger, s.hosts[1].ledger) + 1 }
+func (s *world) newLedger() int8 {
+	return max(s.hosts[0].ledger, s.hosts[1].ledger, s.hosts[2].ledger) + 1
+}
+
+// swapLedgers exchanges two IDs of ledgers everywhere.
+func (s *world) swapLedgers(a, b int8) {
+	ids := []*int8{&s.record.ledger, &s.old.ledger, &s.late[0].record.ledger, &s.late[1].record.ledger}
+	for n := range s.hosts {
+		h := &s.hosts[n]
+		ids = append(ids, &h.ledger, &h.op.call.record.ledger)
+		for i := range h.op.answers[:h.op.n] {
+			ids = append(ids, &h.op.answers[i].ledger, &h.op.answers[i].record.ledger)
+		}
+	}
+	for _, id := range ids {
+		if *id == a || *id == b {
+			*id = a + b - *id
+		}
+	}
+}
 
 // revisions calls f for each revision that is stored anywhere.
 func (s *world) revisions(f func(*int8)) {
+	s.sharedRevisions(f)
+	for i := range s.hosts {
+		s.hosts[i].revisions(f)
+	}
+}
+
+func (s *world) sharedRevisions(f func(*int8)) {
 	f(&s.record.rev)
 	f(&s.old.rev)
 	for i := range s.late {
 		f(&s.late[i].record.rev)
 	}
-	for _, op := range []*operation{&s.hosts[0].op, &s.hosts[1].op, &s.second} {
-		f(&op.call.record.rev)
-		for j := range op.answers[:op.n] {
-			f(&op.answers[j].record.rev)
-			f(&op.answers[j].block.rev)
-		}
-	}
-	for i := range s.hosts {
-		f(&s.hosts[i].block.rev)
-		f(&s.hosts[i].memory.marked)
+}
+
+func (h *host) revisions(f func(*int8)) {
+	f(&h.block.rev)
+	f(&h.memory.marked)
+	f(&h.op.call.record.rev)
+	for i := range h.op.answers[:h.op.n] {
+		f(&h.op.answers[i].record.rev)
+		f(&h.op.answers[i].block.rev)
 	}
 }
 
-// normalize renumbers revisions in the order in which they are found, because only their
-// equality matters.
-func (s *world) normalize() {
+// normalize renumbers revisions in the order in which they are found, because only their equality matters. apart: no host ever sees
+// a revision that only another one has stored, so each numbers those by itself.
+func (s *world) normalize(apart bool) {
 	if s.late[1].kind != noCall && (s.late[0].kind == noCall || s.late[0].kind > s.late[1].kind) {
 		s.late[0], s.late[1] = s.late[1], s.late[0]
 	}
 	var to [128]int8
 	last := int8(0)
-	s.revisions(func(n *int8) {
+	renumber := func(n *int8) {
 		if *n != 0 && to[*n] == 0 {
 			last++
 			to[*n] = last
 		}
 		*n = to[*n]
-	})
+	}
+	s.sharedRevisions(renumber)
+	shared, lastShared := to, last
+	for i := range s.hosts {
+		if s.hosts[i].revisions(renumber); apart {
+			to, last = shared, lastShared
+		}
+	}
 }
 
 const (
-	limit = 10_000_000 // worlds
+	limit = 200_000 // worlds
 
-	twoHolders = "two running containers have the address"
+	twoHolders = "two workloads have the address"
 	notKept    = "an owner that exists has had the address, and the record is not reserved for it"
 	lost       = "there is an owner that can never get the address on node"
+	unsettled  = "while the same containers run, the record never comes to name their nodes, with that of the machine as the holder"
 )
+
+// firstWorld returns the world that all others follow from.
+func (x *explorer) firstWorld() (s world) {
+	for n := range x.nodes() {
+		s.hosts[n].ledger = int8(n) + 1
+	}
+	if x.machine {
+		s.record, s.promised = record{rev: 1, node: 1, ledger: 1, owner: 1, reserved: reservedFor(1).used()}, 1
+		s.hosts[0].block, s.hosts[0].live, s.hosts[0].instance = ledgerBlock{claimed: true, rev: 1, reserved: s.record.reserved}, 2, 1
+	}
+	return s
+}
+
+// hasTwoWorkloads reports whether two containers have the address that are not pods of one instance of a virtual machine.
+func (s *world) hasTwoWorkloads() bool {
+	for n := range s.hosts {
+		for other := range n {
+			if a, b := &s.hosts[n], &s.hosts[other]; a.live != 0 && b.live != 0 && (a.instance == 0 || a.instance != b.instance) {
+				return true
+			}
+		}
+	}
+	return false
+}
 
 // explore visits all worlds. It returns a description of the first violation and the
 // index of its world.
 func (x *explorer) explore() (string, int) {
 	x.seen, x.seed = make(map[uint64]int32), maphash.MakeSeed()
-	start := world{hosts: [2]host{{ledger: 1}, {ledger: 2}}}
+	start := x.firstWorld()
 	x.worlds, x.steps = []world{start}, []found{{}}
 	x.seen[maphash.Comparable(x.seed, start)] = 0
 	for i := 0; i < len(x.worlds); i++ {
 		s := x.worlds[i]
-		if s.hosts[0].live != 0 && s.hosts[1].live != 0 {
+		if s.hasTwoWorkloads() {
 			return twoHolders, i
 		}
 		if s.promised != 0 && (s.record.owner != s.promised || s.record.reserved == notReserved) {
@@ -532,7 +718,12 @@ func (x *explorer) explore() (string, int) {
 		x.first = append(x.first, int32(len(x.fair)))
 		x.next(&s, func(t *world, fair bool, host int8, text string) {
 			u := *t
-			u.normalize()
+			for i, c := range u.late {
+				if x.machine && !x.restore && u.isDoomed(c) {
+					u.late[i] = call{}
+				}
+			}
+			u.normalize(!x.beside && x.broken != noTurns)
 			key := maphash.Comparable(x.seed, u)
 			j, ok := x.seen[key]
 			if !ok {
@@ -546,28 +737,47 @@ func (x *explorer) explore() (string, int) {
 		})
 	}
 	x.first = append(x.first, int32(len(x.fair)))
-	for n := range x.worlds[0].hosts {
+	for n := range x.nodes() {
 		for _, o := range x.owners() {
-			if i := x.stuck(n, o); i >= 0 {
+			if i := x.stuck(func(s *world) bool { return s.hosts[n].off || s.hosts[n].live == o+1 }, false); i >= 0 {
 				return fmt.Sprintf("%s %s", lost, testNodes[n+1]), i
 			}
 		}
 	}
+	if !x.machine {
+		return "", 0
+	}
+	if i := x.stuck((*world).isSettled, true); i >= 0 {
+		return unsettled, i
+	}
 	return "", 0
 }
 
-// stuck returns a world from which a running node can never get the address for an owner.
-func (x *explorer) stuck(n int, owner int8) int {
-	can := make([]bool, len(x.worlds))
+// isSettled reports whether the record names just the nodes on which containers have the address, and no node has yet to take over.
+func (s *world) isSettled() bool {
+	for n := range s.hosts {
+		if h := &s.hosts[n]; s.record.names(n) != (h.live != 0) || h.role == roleTakesOver {
+			return false
+		}
+	}
+	return true
+}
+
+// stuck returns a world from which no world can be reached that is a goal; -1 if there is none. samePods: no container starts or ends
+// on the way.
+func (x *explorer) stuck(goal func(*world) bool, samePods bool) int {
+	can, pods := make([]bool, len(x.worlds)), make([][3]int8, len(x.worlds))
 	for i := range x.worlds {
-		h := &x.worlds[i].hosts[n]
-		can[i] = h.off || h.live == owner+1
+		s := &x.worlds[i]
+		if can[i] = goal(s); samePods {
+			pods[i] = [3]int8{s.hosts[0].live, s.hosts[1].live, s.hosts[2].live}
+		}
 	}
 	for changed := true; changed; {
 		changed = false
 		for i := len(can) - 1; i >= 0; i-- {
 			for _, j := range x.fair[x.first[i]:x.first[i+1]] {
-				if !can[i] && can[j] {
+				if !can[i] && can[j] && pods[i] == pods[j] {
 					can[i], changed = true, true
 				}
 			}
@@ -579,7 +789,7 @@ func (x *explorer) stuck(n int, owner int8) int {
 func (x *explorer) trace(i int) string {
 	var lines []string
 	for at := x.steps[i]; at.text != ""; at = x.steps[at.from] {
-		lines = append(lines, [...]string{"a: ", "b: ", ""}[at.host]+at.text)
+		lines = append(lines, [...]string{"a: ", "b: ", "c: ", noHost: ""}[at.host]+at.text)
 	}
 	slices.Reverse(lines)
 	return strings.Join(lines, "\n")
@@ -606,10 +816,24 @@ func TestExplore(t *testing.T) {
 		{name: "restored", faults: 1, restore: true},
 		{name: "restored, late writes survive", late: 1, restore: true, survive: true},
 		{name: "start without the datastore", late: 1, faults: 1, file: true},
+		{name: "a machine migrates there and back, and starts again", machine: true, passive: true, restarts: true},
+		{name: "a machine migrates between two lists", machine: true, oneWay: true, apart: true},
+		{name: "a machine migrates, with a late write", machine: true, restarts: true, late: 1},
+		{name: "a machine migrates, with a fault", machine: true, oneWay: true, restarts: true, faults: 1},
+		{name: "a machine migrates beside other containers", machine: true, oneWay: true, others: true},
+		{name: "a machine migrates among three nodes", machine: true, oneWay: true, third: true},
+		{name: "a machine migrates, and a node dies", machine: true, oneWay: true, faults: 1, removal: true},
+		{name: "a machine migrates, and a node is known to be off", machine: true, oneWay: true, restarts: true, faults: 1, removal: true, knownOff: true},
+		{name: "a machine migrates, and a node that lives is removed", machine: true, oneWay: true, removal: true, wrongly: true},
+		{name: "a machine migrates, and the datastore is restored", machine: true, oneWay: true, restarts: true, restore: true},
 	} {
-		if *deep && r.late == 2 {
+		switch {
+		case !*deep:
+		case r.oneWay:
+			r.oneWay = false
+		case r.late == 2:
 			r.faults++
-		} else if *deep {
+		default:
 			r.late++
 		}
 		t.Run(r.name, func(t *testing.T) {
@@ -642,11 +866,25 @@ func TestExploreFindsMistakes(t *testing.T) {
 		{name: "two operations of a node at a time", late: 1, broken: noTurns},
 		{name: "a Sync takes no notice of a claim beside it", beside: true, asks: true, broken: noOverlapCheck},
 		{name: "the file last", late: 1, faults: 1, file: true, broken: noFileFirst},
+		{name: "the holder drops the standby", machine: true, restarts: true, broken: noKeepStandby},
+		{name: "the holder does not hand over", machine: true, restarts: true, broken: noHandOver},
+		{name: "a removed holder does not hand over", machine: true, restarts: true, faults: 1, removal: true, knownOff: true, broken: noLeaderHandOver},
+		{name: "the take-over drops the source", machine: true, restarts: true, broken: noSwapToTakeOver},
+		{name: "the standby drops the holder", machine: true, restarts: true, broken: noKeepHolder},
+		{name: "a standby without an answer", machine: true, restarts: true, late: 1, broken: noConfirm},
+		{name: "a second standby", machine: true, oneWay: true, restarts: true, third: true, broken: noOneStandby},
+		{name: "a standby for another instance", machine: true, restarts: true, broken: noSameInstance},
+		{name: "an ADD of another instance", machine: true, broken: noInstanceInADD},
+		{name: "another instance beside a standby", machine: true, restarts: true, broken: noWaitForStandby},
+		{name: "a standby does not list its records", machine: true, oneWay: true, broken: noListStandby},
+		{name: "a removed node stays the standby", machine: true, oneWay: true, faults: 1, removal: true, knownOff: true, broken: noRemoveStandby},
+		{name: "a standby recovers as the holder", machine: true, oneWay: true, restarts: true, restore: true, broken: noJoinInRecovery},
+		{name: "the standby never takes over", machine: true, oneWay: true, broken: noTakeOver},
 	} {
 		t.Run(r.name, func(t *testing.T) {
 			x := &explorer{rules: &r, runner: newRunner(&r)}
 			result, i := x.explore()
-			if result != twoHolders && result != notKept && !strings.HasPrefix(result, lost) {
+			if result != twoHolders && result != notKept && result != unsettled && !strings.HasPrefix(result, lost) {
 				t.Fatalf("%d worlds, and nothing found: %s", len(x.worlds), result)
 			}
 			t.Logf("%s:\n%s", result, x.trace(i))

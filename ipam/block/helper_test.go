@@ -3,6 +3,7 @@ package block
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"net/netip"
@@ -125,6 +126,10 @@ func (l *memLedger) AddReserved(ctx context.Context, pool string, cidr netip.Pre
 		l.addrs[cidr.Addr()] = use{owner, u.container, cmp.Or(u.since, l.now()), r}
 	}
 	return err
+}
+
+func (l *memLedger) SetTakesOver(context.Context, string, netip.Prefix, bool) error {
+	return errors.ErrUnsupported // the tests of virtual machines use the real ledger
 }
 
 func (l *memLedger) StopAllocating(_ context.Context, _ string, cidr netip.Prefix) (bool, error) {

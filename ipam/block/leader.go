@@ -37,27 +37,37 @@ func NewLeader(d Datastore, pools func() map[string]ipam.Pool) *Leader {
 	return &Leader{Datastore: d, Pools: pools, Now: time.Now, requestedAt: make(map[int64]time.Time)}
 }
 
-// RemoveNode releases the blocks of a removed node. off: the node is known to be switched off; then RemoveNode releases them immediately.
+// RemoveNode releases the blocks of a removed node, also those whose standby it is; the other node of a migration keeps them.
+// off: the node is known to be switched off; then RemoveNode releases them immediately.
 // Otherwise it first sets ReleaseRequestedAt, and releases those that are unchanged after ten minutes: a node that is alive clears the
 // field. Call it again at next, unless that is zero, and whenever the blocks of the node change: delayed claims may still arrive.
 func (l *Leader) RemoveNode(ctx context.Context, node datastore.NodeID, off bool) (next time.Time, errs error) {
-	records, err := l.Datastore.Blocks(ctx, datastore.Selector{Node: node})
-	if invalid := (*datastore.InvalidObject)(nil); err != nil && !errors.As(err, &invalid) {
-		return next, err
+	var records []datastore.Block
+	for _, s := range []datastore.Selector{{Standby: node}, {Node: node}} { // in the order in which a block is handed over
+		listed, err := l.Datastore.Blocks(ctx, s)
+		if invalid := (*datastore.InvalidObject)(nil); err != nil && !errors.As(err, &invalid) {
+			return next, err
+		}
+		records = append(records, listed...)
 	}
 	// Delete old entries: their records were deleted, or have another revision by now.
 	maps.DeleteFunc(l.requestedAt, func(_ int64, since time.Time) bool { return elapsed(l.Now(), since, 24*time.Hour) })
 	for _, r := range records {
 		var err error
 		since, known := l.requestedAt[r.Revision]
+		requested := r.Node == node && !r.ReleaseRequestedAt.IsZero() || r.Standby == node && r.StandbyReleaseRequested
 		switch {
-		case off || known && elapsed(l.Now(), since, reclaimTimeout):
+		case off || requested && known && elapsed(l.Now(), since, reclaimTimeout):
 			r.Reservation.Used = !r.Reservation.IsZero() // the record may not say yet that a container has the address
-			if err = deleteOrReserve(ctx, l.Datastore, r, l.Now()); err == nil {
+			if err = releaseRecord(ctx, l.Datastore, r, node, l.Now()); err == nil {
 				delete(l.requestedAt, r.Revision)
 			}
-		case r.ReleaseRequestedAt.IsZero():
-			r.ReleaseRequestedAt = l.Now()
+		case !requested:
+			if r.Standby == node {
+				r.StandbyReleaseRequested = true
+			} else {
+				r.ReleaseRequestedAt = l.Now()
+			}
 			if r, err = l.Datastore.UpdateBlock(ctx, r); err == nil {
 				l.requestedAt[r.Revision] = l.Now()
 			}

@@ -57,6 +57,9 @@ type Config struct {
 	// Cached returns the blocks of this node in all pools from a cache, which may be behind; ok is false until the cache has listed them.
 	// Cached may be nil.
 	Cached func() (all []datastore.Block, ok bool)
+	// HasMachines reports whether a record may name this node as its standby. Only then are such records listed, and has Cached to
+	// return them. It has to be true, also after a boot, from before the first claim for a virtual machine. It may be nil.
+	HasMachines func() bool
 	// Hints asks an Index. With an error, or if Hints is nil, a claim tries random blocks and lists the pool.
 	Hints func(context.Context, Question) (Hint, error)
 	// Node that the ledger belongs to.
@@ -120,6 +123,9 @@ func New(c Config) (*Manager, error) {
 	}
 	if c.Cached == nil {
 		c.Cached = func() ([]datastore.Block, bool) { return nil, false }
+	}
+	if c.HasMachines == nil {
+		c.HasMachines = func() bool { return false }
 	}
 	if c.Notify == nil {
 		c.Notify = func(EventType, datastore.BlockSpec) {}
@@ -240,7 +246,7 @@ func (m *Manager) sync(ctx context.Context, poolUID string) (time.Duration, erro
 	records := make(map[netip.Prefix]datastore.Block, len(list))
 	for _, r := range list {
 		records[r.CIDR] = r
-		if !r.ReleaseRequestedAt.IsZero() {
+		if !r.ReleaseRequestedAt.IsZero() && r.Node == m.Node {
 			m.askedAt[p.UID] = m.Now()
 		}
 	}
@@ -342,21 +348,29 @@ func (m *Manager) listOwn(ctx context.Context, p Pool, recovering bool) ([]datas
 			return nil, err
 		}
 		ledgerBlocks = slices.DeleteFunc(ledgerBlocks, func(l ipam.BlockOnNode) bool { return !l.Claimed })
-		cached = slices.DeleteFunc(slices.Clone(cached), func(r datastore.Block) bool { return r.Pool != p.UID })
+		cached = newest(slices.DeleteFunc(slices.Clone(cached), func(r datastore.Block) bool { return r.Pool != p.UID }))
 		slices.SortFunc(cached, func(a, b datastore.Block) int { return a.CIDR.Compare(b.CIDR) })
-		if slices.EqualFunc(ledgerBlocks, cached, func(l ipam.BlockOnNode, r datastore.Block) bool { return l.CIDR == r.CIDR && l.Revision == r.Revision }) {
+		if slices.EqualFunc(ledgerBlocks, cached, func(l ipam.BlockOnNode, r datastore.Block) bool {
+			return l.CIDR == r.CIDR && (l.Revision == r.Revision || r.Standby != "" && l.Revision < r.Revision) // the other node writes, too
+		}) {
 			delete(m.behindSince, p.UID)
 			return cached, nil
 		}
 		if m.behindSince[p.UID].IsZero() {
 			m.behindSince[p.UID] = m.Now()
 		}
-		if !m.leaving && !slices.ContainsFunc(cached, releaseRequested) && !elapsed(m.Now(), m.behindSince[p.UID], maxCacheLag) {
+		asked := slices.ContainsFunc(cached, func(r datastore.Block) bool { return releaseRequested(r, m.Node) })
+		if !m.leaving && !asked && !elapsed(m.Now(), m.behindSince[p.UID], maxCacheLag) {
 			return nil, errCacheBehind
 		}
 	}
 	delete(m.behindSince, p.UID)
-	return m.list(ctx, datastore.Selector{Pool: p.UID, Node: m.Node})
+	held, err := m.list(ctx, datastore.Selector{Pool: p.UID, Node: m.Node})
+	if err != nil || p.Routed || !m.HasMachines() {
+		return held, err
+	}
+	asStandby, err := m.list(ctx, datastore.Selector{Pool: p.UID, Standby: m.Node})
+	return newest(append(held, asStandby...)), err
 }
 
 // Reconnected makes the next Sync of each pool read the datastore instead of the cache. Call it when this node has connected to the
@@ -420,7 +434,7 @@ func (m *Manager) save(poolUID string, ledgerBlocks []ipam.BlockOnNode, records 
 	}
 	var blocks []netip.Prefix
 	for _, l := range ledgerBlocks {
-		if l.Claimed && !l.Releasing && !surplus[l.CIDR] && l.Reservation.IsZero() && (l.InUse > 0 || !releaseRequested(records[l.CIDR])) {
+		if l.Claimed && !l.Releasing && !surplus[l.CIDR] && l.Reservation.IsZero() && (l.InUse > 0 || !releaseRequested(records[l.CIDR], m.Node)) {
 			blocks = append(blocks, l.CIDR)
 		}
 	}
@@ -445,14 +459,23 @@ func (m *Manager) reconcile(ctx context.Context, p Pool, l ipam.BlockOnNode, r d
 	if m.claims.overlapsSync(l.CIDR) {
 		return errBeingClaimed
 	}
-	want := m.wanted(p, l, r, recovering)
-	switch decide(l, r, want, surplus, recovering) {
+	want := m.withStandby(l, r.BlockSpec, m.wanted(p, l, r, recovering))
+	switch same := isOfInstance(r.BlockSpec, l.Owner, l.Reservation); {
+	case r.Standby != "" && same && !m.isReclaiming():
+		l.Revision = r.Revision // or each of the two nodes would answer the other's write with its own
+	case r.Standby == m.Node && !same:
+		surplus = true
+	}
+	switch decide(m.Node, l, r, want, surplus, recovering) {
 	case stepClaim:
-		if r.Node == m.Node && r.Ledger != want.Ledger {
+		if r.Node == m.Node && r.Ledger != want.Ledger && r.Ledger != "" {
 			m.adoptedAt = m.Now()
 		}
+		if err := m.rejoin(ctx, l, r.BlockSpec, want); err != nil {
+			return err
+		}
 		err := m.claimBlock(ctx, l, r, want)
-		if !errors.Is(err, datastore.ErrForbidden) || r.Node == "" || r.Node == m.Node {
+		if !errors.Is(err, datastore.ErrForbidden) || r.Node == "" || r.Node == m.Node && r.Standby == "" || want.Standby != "" {
 			return err
 		}
 		// On Kubernetes, a node cannot take the block of another one, even in a recovery. If it is unused there, this node gets it later.
@@ -521,11 +544,16 @@ func (m *Manager) claimBlock(ctx context.Context, l ipam.BlockOnNode, read datas
 	}
 	switch {
 	case !r.Reservation.IsZero() || !l.Reservation.IsZero():
-		return m.Ledger.AddReserved(ctx, r.Pool, r.CIDR, r.Revision, r.Owner, r.Reservation)
+		err = m.Ledger.AddReserved(ctx, r.Pool, r.CIDR, r.Revision, r.Owner, m.reservationOf(r.BlockSpec))
 	case l.Claimed:
-		return m.Ledger.AddBlock(ctx, r.Pool, r.CIDR, r.Revision, "")
+		err = m.Ledger.AddBlock(ctx, r.Pool, r.CIDR, r.Revision, "")
+	default:
+		err = m.Ledger.AddBlock(ctx, r.Pool, r.CIDR, r.Revision, r.Owner)
 	}
-	return m.Ledger.AddBlock(ctx, r.Pool, r.CIDR, r.Revision, r.Owner)
+	if err != nil || l.Role != ipam.RoleTakesOver || r.Node != m.Node {
+		return err
+	}
+	return m.Ledger.SetTakesOver(ctx, r.Pool, r.CIDR, false)
 }
 
 // release releases a block, unless a container has allocated an address from it since. want has its reservation.
@@ -541,20 +569,27 @@ func (m *Manager) release(ctx context.Context, p Pool, l ipam.BlockOnNode, r dat
 			return err
 		}
 	}
-	r.Owner, r.Reservation = want.Owner, want.Reservation
-	if err := deleteOrReserve(ctx, m.Datastore, r, m.Now()); err != nil {
+	if r.Standby == "" {
+		r.Owner, r.Reservation = want.Owner, want.Reservation
+	}
+	if err := releaseRecord(ctx, m.Datastore, r, m.Node, m.Now()); err != nil {
 		return err
 	}
 	m.Notify(Released, r.BlockSpec)
 	return m.Ledger.RemoveBlock(ctx, p.UID, r.CIDR)
 }
 
-// deleteOrReserve deletes the record of a block or, if it has a reservation, leaves only that.
-func deleteOrReserve(ctx context.Context, d Datastore, r datastore.Block, now time.Time) (err error) {
-	if !r.Reservation.IsZero() && !r.Deleting {
+// releaseRecord takes a node out of the record of a block. It leaves the other node of a migration, or else the reservation, or else
+// no record.
+func releaseRecord(ctx context.Context, d Datastore, r datastore.Block, node datastore.NodeID, now time.Time) (err error) {
+	switch {
+	case r.Standby != "":
+		r.BlockSpec = without(r.BlockSpec, node)
+		_, err = d.UpdateBlock(ctx, r)
+	case !r.Reservation.IsZero() && !r.Deleting:
 		r.BlockSpec = datastore.BlockSpec{Pool: r.Pool, PoolName: r.PoolName, CIDR: r.CIDR, Owner: r.Owner, Reservation: r.Reservation, ReservedAt: now}
 		_, err = d.UpdateBlock(ctx, r)
-	} else {
+	default:
 		err = d.DeleteBlock(ctx, r)
 	}
 	if errors.Is(err, datastore.ErrNotFound) {
@@ -593,6 +628,12 @@ func (m *Manager) Recover(ctx context.Context) error {
 		m.reclaiming, m.recoveringUntil = false, m.Now().Add(RecoveryTime)
 	}
 	return errs
+}
+
+func (m *Manager) isReclaiming() bool {
+	m.state.Lock()
+	defer m.state.Unlock()
+	return m.reclaiming
 }
 
 // recovering reports whether this node makes no new claims, because the datastore was restored or the node was removed.

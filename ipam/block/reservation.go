@@ -29,6 +29,13 @@ func (m *Manager) reserve(ctx context.Context, p Pool, req Request, requested []
 	if err != nil {
 		return err
 	}
+	if req.Standby {
+		source, err := req.source(p, records)
+		if err != nil {
+			return err
+		}
+		req.Reservation.MAC, req.MAC = cmp.Or(source.MAC, source.Reservation.MAC), nil // for a family that the pool has got since
+	}
 	for i, set := range p.RangeSets {
 		var own []datastore.Block
 		for _, r := range records {
@@ -59,8 +66,8 @@ func (m *Manager) lookUp(ctx context.Context, p Pool, req Request) ([]datastore.
 		if err != nil {
 			return nil, err
 		}
-		if req.owns(r.BlockSpec) && r.Node != "" && r.Node != m.Node {
-			return nil, &RetryError{&RemoteAddressError{req.Awaits, req.Owner, r.Node}}
+		if node := m.awaited(req, r.BlockSpec); req.owns(r.BlockSpec) && node != "" {
+			return nil, &RetryError{&RemoteAddressError{req.Awaits, req.Owner, node}}
 		}
 	}
 	records, err := m.list(ctx, datastore.Selector{Pool: p.UID, Owner: req.Owner})
@@ -86,8 +93,8 @@ func CompareReservations(a, b datastore.Block) int {
 func (m *Manager) claimOwn(ctx context.Context, p Pool, req Request, records []datastore.Block) (none ipam.Reservation, err error) {
 	// Wait for any of them: a container may have the address although its record does not say so yet.
 	for _, r := range records {
-		if r.Node != "" && r.Node != m.Node && !p.IsOfOtherNodes(r.CIDR.Addr()) {
-			return none, &RetryError{&RemoteAddressError{r.CIDR.Addr(), req.Owner, r.Node}}
+		if node := m.awaited(req, r.BlockSpec); node != "" && !p.IsOfOtherNodes(r.CIDR.Addr()) {
+			return none, &RetryError{&RemoteAddressError{r.CIDR.Addr(), req.Owner, node}}
 		}
 	}
 	ledgerBlocks, _, err := m.readLedger(ctx, p)
@@ -99,16 +106,24 @@ func (m *Manager) claimOwn(ctx context.Context, p Pool, req Request, records []d
 		if i := slices.IndexFunc(ledgerBlocks, func(l ipam.BlockOnNode) bool { return l.CIDR == r.CIDR }); i >= 0 {
 			l = ledgerBlocks[i]
 		}
-		switch want := m.wanted(p, l, r, false); {
+		switch want := m.withStandby(l, r.BlockSpec, m.wanted(p, l, r, false)); {
 		case !req.owns(want): // the reservation has ended, and the next Sync writes that
 		case p.IsOfOtherNodes(a):
 			return none, otherRackError(p, req.Owner, a)
 		case l.InUse > 0:
 			return none, &RetryError{&RemoteAddressError{a, req.Owner, m.Node}}
-		case l.Claimed && !l.Releasing && l.Revision == r.Revision:
+		case l.Claimed && !l.Releasing && l.Revision == r.Revision && l.Reservation.Instance == req.Reservation.Instance:
 			return want.Reservation, nil
+		case r.Node != "" && r.Node != m.Node:
+			return m.reservationOf(m.joined(r.BlockSpec)), m.claimBlock(ctx, l, r, m.joined(r.BlockSpec))
 		default:
-			want.Reservation.Kind = req.Reservation.Kind
+			// First the ledger stops allocating, or a pod of the former instance could get the address.
+			if l.Claimed && l.Reservation.Instance != req.Reservation.Instance {
+				if stopped, err := m.Ledger.StopAllocating(ctx, p.UID, r.CIDR); err != nil || !stopped {
+					return none, cmp.Or[error](err, &RetryError{&RemoteAddressError{a, req.Owner, m.Node}})
+				}
+			}
+			want.Reservation.Kind, want.Reservation.Instance = req.Reservation.Kind, req.Reservation.Instance
 			return want.Reservation, m.claimBlock(ctx, l, r, want)
 		}
 	}

@@ -176,7 +176,9 @@ func (m *Manager) idleTime(p Pool, l ipam.BlockOnNode, r datastore.Block) time.D
 	switch {
 	case len(p.RangeSets) == 0:
 		return 0 // the pool was deleted, or has no range for this node
-	case !l.Reservation.IsZero() && (r.InUse || l.Reservation.Used && !r.Reservation.Used):
+	case r.Standby == m.Node && !l.Released:
+		return minClaimTime // InUse is that of the holder
+	case !l.Reservation.IsZero() && (r.InUse || r.Standby == m.Node || l.Reservation.Used && !r.Reservation.Used):
 		return 0 // the address was released just now; the owner may start on another node next
 	case !l.Reservation.IsZero():
 		return minClaimTime

@@ -9,28 +9,41 @@ import (
 	"github.com/underlay-cni/underlay/ipam/datastore"
 )
 
-// A world is a cluster of two nodes with one address. It is the state from which the
+// A world is a cluster of two or three nodes with one address. It is the state from which the
 // exploration starts each step. It is a comparable value: revisions and owners are small
 // numbers, and 0 means none.
 type world struct {
 	record record
 	old    record // from a cache or a backup
 	phase  phase
-	hosts  [2]host
-	second operation // of the first host, if a node may run two operations concurrently
-	late   [2]call   // writes in flight, which may arrive at any time or never
+	hosts  [3]host
+	late   [2]call // writes in flight, which may arrive at any time or never
 	faults int8
 	// promised is the owner that has had the address, for as long as it exists.
 	promised int8
 }
 
+// second returns the other operation of the first host, if that may run two concurrently. Such a world has no third host.
+func (s *world) second() *operation { return &s.hosts[2].op }
+
 type record struct {
 	rev      int8
-	node     int8 // 1 or 2; 0 for a reserved one
+	node     int8 // 1 + index of the host; 0 for a reserved one
+	standby  int8
 	ledger   int8
 	owner    int8
 	reserved reserved
 	marked   bool // its node was removed
+	// standbyMarked: its standby was removed.
+	standbyMarked bool
+}
+
+// names reports whether the record names host n as its node or its standby.
+func (r record) names(n int) bool { return int(r.node) == n+1 || int(r.standby) == n+1 }
+
+// isMarked reports whether host n is asked to release the block.
+func (r record) isMarked(n int) bool {
+	return int(r.node) == n+1 && r.marked || int(r.standby) == n+1 && r.standbyMarked
 }
 
 // reserved is the state of a reservation.
@@ -42,7 +55,22 @@ const (
 	reservedUsed
 )
 
-var reservations = []ipam.Reservation{{}, {Kind: ipam.OwnerStatefulSet, Interface: "eth0"}, {Kind: ipam.OwnerStatefulSet, Interface: "eth0", Used: true}}
+// reservedFor returns the new reservation for instance 1 or 2 of a virtual machine, or with 0 for a pod of a StatefulSet.
+func reservedFor(instance int8) reserved { return reservedNew + reserved(2*instance) }
+
+func (r reserved) instance() int8 { return int8(r-reservedNew) / 2 }
+func (r reserved) used() reserved { return reservedFor(r.instance()) + reservedUsed - reservedNew }
+
+var reservations = []ipam.Reservation{{},
+	{Kind: ipam.OwnerStatefulSet, Interface: "eth0"}, {Kind: ipam.OwnerStatefulSet, Interface: "eth0", Used: true},
+	{Kind: ipam.OwnerVirtualMachine, Interface: "eth0", Instance: "1"}, {Kind: ipam.OwnerVirtualMachine, Interface: "eth0", Instance: "1", Used: true},
+	{Kind: ipam.OwnerVirtualMachine, Interface: "eth0", Instance: "2"}, {Kind: ipam.OwnerVirtualMachine, Interface: "eth0", Instance: "2", Used: true},
+}
+
+var roles = []ipam.Role{"", ipam.RoleStandby, ipam.RoleTakesOver}
+
+// The indexes of roles.
+const roleStandby, roleTakesOver = 1, 2
 
 type phase int8 // of a restored datastore
 const (
@@ -57,9 +85,11 @@ type host struct {
 	ledger  int8
 	block   ledgerBlock
 	live    int8 // 1 + owner of the running container with the address; 0 for none
-	file    bool // the state file has the block
-	memory  memory
-	op      operation
+	// instance of the virtual machine in that container, and its role.
+	instance, role int8
+	file           bool // the state file has the block
+	memory         memory
+	op             operation
 }
 
 // ledgerBlock is what the ledger has of the block.
@@ -106,15 +136,17 @@ const (
 	syncBusy        // the node wants one
 	claimAny
 	claimNamed
-	removeOther
+	claimStandby // for the target of a migration of instance 1
+	claimRestart // for instance 2
+	removeOther  // owner is the index of its host
 	recoverAll
 	endReservations
 )
 
 type call struct {
 	kind callKind
-	// record is the record to write. Its rev is the revision to replace. For a list, node
-	// and owner are the selector.
+	// record is the record to write. Its rev is the revision to replace. For a list, node,
+	// standby and owner are the selector.
 	record record
 }
 
@@ -134,6 +166,7 @@ const (
 	stopAllocating
 	removeBlock
 	setBlocks
+	setRole
 	readLedger // executed immediately, because it has no effect
 )
 
@@ -144,6 +177,7 @@ type answer struct {
 	ledger int8
 	block  ledgerBlock
 	live   int8
+	role   int8
 	// overlapped is that of the operation at this moment
 	overlapped bool
 }
@@ -172,8 +206,11 @@ type runner struct {
 	at   int8 // number of replayed responses
 	seen answer
 	read bool // the ledger was read since the last call of another kind
-	m    *Manager
-	l    *Leader
+	// list is the last call if it has listed the blocks of a node, and listed its result.
+	list   call
+	listed datastore.Block
+	m      *Manager
+	l      *Leader
 }
 
 const testPool = "pool-uid"
@@ -181,7 +218,7 @@ const testPool = "pool-uid"
 var (
 	testCIDR  = netip.MustParsePrefix("10.0.0.9/32")
 	testTime  = time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)
-	testNodes = []datastore.NodeID{"", "a", "b"}
+	testNodes = []datastore.NodeID{"", "a", "b", "c"}
 	owners    = []string{"", "default/x", "default/y"}
 	ledgers   = []string{"", "l1", "l2", "l3", "l4", "l5", "l6", "l7", "l8", "l9"}
 )
@@ -195,6 +232,7 @@ func newRunner(r *rules) *runner {
 	if r.file {
 		c.Store = x
 	}
+	c.HasMachines = func() bool { return r.machine && r.broken != noListStandby }
 	if r.hints {
 		c.Hints = x.hint
 	}
@@ -220,9 +258,9 @@ func newRunner(r *rules) *runner {
 
 // run continues the operation of a host until its next call or its end.
 func (x *runner) run(w *world, me int) {
-	x.w, x.me, x.at, x.read = w, int8(me), 0, false
+	x.w, x.me, x.at, x.read, x.list = w, int8(me), 0, false, call{}
 	h := &w.hosts[me]
-	m, other := x.m, testNodes[2-me]
+	m := x.m
 	m.Node = testNodes[me+1]
 	m.adoptedAt, m.recoveringUntil = time.Time{}, time.Time{}
 	m.adopted[testPool], m.behindSince[testPool] = x.stale, testTime.Add(-time.Hour)
@@ -253,8 +291,12 @@ func (x *runner) run(w *world, me int) {
 		m.Claim(ctx, Request{Pool: testPool, Owner: owners[h.op.owner], Reservation: reservations[min(h.op.owner, 1)]})
 	case claimNamed:
 		m.Claim(ctx, Request{Pool: testPool, Owner: owners[h.op.owner], Reservation: reservations[min(h.op.owner, 1)], Addresses: []netip.Addr{testCIDR.Addr()}})
+	case claimStandby:
+		m.Claim(ctx, Request{Pool: testPool, Owner: owners[1], Reservation: reservations[reservedFor(1)], Standby: true})
+	case claimRestart:
+		m.Claim(ctx, Request{Pool: testPool, Owner: owners[1], Reservation: reservations[reservedFor(2)]})
 	case removeOther:
-		x.l.RemoveNode(ctx, other, x.knownOff)
+		x.l.RemoveNode(ctx, testNodes[h.op.owner+1], x.knownOff)
 	case endReservations:
 		records, _ := m.list(ctx, datastore.Selector{})
 		x.l.EndReservations(ctx, records, 1)
@@ -276,7 +318,7 @@ func (x *runner) run(w *world, me int) {
 
 func (x *runner) do(c call) answer {
 	op := &x.w.hosts[x.me].op
-	if c.kind == readLedger && x.read {
+	if x.list = (call{}); c.kind == readLedger && x.read {
 		return x.seen // nothing can happen between two reads
 	}
 	if int(x.at) == len(op.answers) {
@@ -285,13 +327,13 @@ func (x *runner) do(c call) answer {
 	if x.at == op.n {
 		if c.kind != readLedger {
 			op.call, op.claiming = c, len(x.m.claims.running) > 0
-			if x.me == 0 && x.w.second.kind != noOp {
-				op.overlapped, x.w.second.overlapped = op.overlapped || x.w.second.claiming, x.w.second.overlapped || op.claiming
+			if second := x.w.second(); x.me == 0 && !x.third && second.kind != noOp {
+				op.overlapped, second.overlapped = op.overlapped || second.claiming, second.overlapped || op.claiming
 			}
 			panic(yield{})
 		}
 		h := x.w.hosts[x.me]
-		op.answers[op.n] = answer{ledger: h.ledger, block: h.block, live: h.live}
+		op.answers[op.n] = answer{ledger: h.ledger, block: h.block, live: h.live, role: h.role}
 		if x.stale {
 			op.answers[op.n].record = x.w.old
 		}
@@ -336,7 +378,10 @@ func (x *runner) PoolOnNode(context.Context, string) (ipam.PoolOnNode, error) {
 	}
 	l := ipam.BlockOnNode{CIDR: testCIDR, Claimed: a.block.claimed, Releasing: a.block.releasing, Revision: int64(a.block.rev), Owner: owners[a.block.owner]}
 	if l.Reservation = reservations[a.block.reserved]; a.live != 0 {
-		l.InUse, l.Owner = 1, owners[a.live-1]
+		l.InUse, l.Owner, l.Role = 1, owners[a.live-1], roles[a.role]
+		if x.broken == noTakeOver && a.role == roleTakesOver {
+			l.Role = ipam.RoleStandby
+		}
 	}
 	out.Blocks = []ipam.BlockOnNode{l}
 	return out, nil
@@ -361,6 +406,11 @@ func (x *runner) RemoveBlock(context.Context, string, netip.Prefix) error {
 	return nil
 }
 
+func (x *runner) SetTakesOver(_ context.Context, _ string, _ netip.Prefix, pending bool) error {
+	x.do(call{kind: setRole, record: record{marked: pending}})
+	return nil
+}
+
 func (x *runner) SetBlocks(_ string, blocks []netip.Prefix) bool {
 	x.do(call{kind: setBlocks, record: record{marked: len(blocks) > 0}})
 	return true
@@ -375,8 +425,19 @@ func (x store) Block(context.Context, string, netip.Prefix) (datastore.Block, er
 }
 
 func (x store) Blocks(_ context.Context, s datastore.Selector) ([]datastore.Block, error) {
-	b, err := x.answer(call{kind: listBlocks, record: record{node: index(testNodes, s.Node), owner: index(owners, s.Owner)}})
-	if err != nil || b.Revision == 0 {
+	c := call{kind: listBlocks, record: record{node: index(testNodes, s.Node), standby: index(testNodes, s.Standby), owner: index(owners, s.Owner)}}
+	if n := max(c.record.node, c.record.standby); n != 0 && !x.apart { // one call answers both lists
+		c.record.node, c.record.standby = n, n
+	}
+	var err error
+	if c != x.list {
+		x.listed, err = x.answer(c)
+	}
+	if x.list = (call{}); c.record.node != 0 && c.record.standby != 0 {
+		x.list = c
+	}
+	b := x.listed
+	if err != nil || b.Revision == 0 || s.Node != "" && s.Node != b.Node || s.Standby != "" && s.Standby != b.Standby {
 		return nil, err
 	}
 	return []datastore.Block{b}, nil
@@ -414,7 +475,8 @@ func index[T comparable](list []T, v T) int8 {
 
 func pack(b datastore.Block) record {
 	return record{rev: int8(b.Revision), node: index(testNodes, b.Node), ledger: index(ledgers, b.Ledger), owner: index(owners, b.Owner),
-		reserved: reserved(index(reservations, b.Reservation)), marked: !b.ReleaseRequestedAt.IsZero()}
+		reserved: reserved(index(reservations, b.Reservation)), marked: !b.ReleaseRequestedAt.IsZero(),
+		standby: index(testNodes, b.Standby), standbyMarked: b.StandbyReleaseRequested}
 }
 
 func (r record) unpack() datastore.Block {
@@ -422,7 +484,8 @@ func (r record) unpack() datastore.Block {
 		return datastore.Block{}
 	}
 	b := datastore.Block{Meta: datastore.Meta{Revision: int64(r.rev)}, BlockSpec: datastore.BlockSpec{Pool: testPool, PoolName: "p", CIDR: testCIDR,
-		Node: testNodes[r.node], Ledger: ledgers[r.ledger], Owner: owners[r.owner], Reservation: reservations[r.reserved]}}
+		Node: testNodes[r.node], Ledger: ledgers[r.ledger], Owner: owners[r.owner], Reservation: reservations[r.reserved],
+		Standby: testNodes[r.standby], StandbyReleaseRequested: r.standbyMarked}}
 	if r.node == 0 {
 		b.ReservedAt = testTime
 	}

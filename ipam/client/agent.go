@@ -75,8 +75,10 @@ type Claim struct {
 	Addresses []netip.Addr `json:"addresses,omitempty"`
 	// Owner of the container.
 	Owner string `json:"owner,omitempty"`
-	// Reservation has Kind and Interface if the addresses are to be reserved for Owner.
+	// Reservation has Kind and Interface, and for a virtual machine Instance, if the addresses are to be reserved for Owner.
 	Reservation ipam.Reservation `json:"reservation,omitzero"`
+	// Standby is that of ipam.Machine.
+	Standby bool `json:"standby,omitempty"`
 	// Network and MACPrefix are what the MAC of a new reservation is derived from. Without MACPrefix it has none.
 	Network   string `json:"network,omitempty"`
 	MACPrefix string `json:"macPrefix,omitempty"`

@@ -100,7 +100,7 @@ func (c *Client) allocate(ctx context.Context, req ipam.AllocateRequest) (ipam.A
 	claiming, cancel := context.WithTimeout(ctx, claimTimeout)
 	defer cancel()
 	var countErr error
-	var kind ipam.OwnerKind
+	kind := req.Kind
 	for {
 		a, err := c.Ledger.Allocate(ctx, req)
 		if errors.Is(err, ipam.ErrNotCounted) {
@@ -182,6 +182,7 @@ func (c *Client) claimFor(ctx context.Context, req ipam.AllocateRequest, why *ip
 	q := Claim{Pool: why.Pool, Addresses: req.Addresses, Owner: req.Owner, Fallback: why.Fallback}
 	if why.Reserve {
 		q.Owner, q.Reservation = req.Name, ipam.Reservation{Kind: kind, Interface: req.Attachment.IfName}
+		q.Reservation.Instance, q.Standby = req.Machine.UID, req.Machine.Standby
 		q.Network, q.MACPrefix = req.Attachment.Network, req.MACPrefix
 	}
 	return c.claim(ctx, q)

@@ -36,6 +36,8 @@ type BlockSpec struct {
 	CIDR netip.Prefix `json:"cidr"`
 	// Node that holds the block; "" if the block is reserved for Owner.
 	Node NodeID `json:"node,omitempty"`
+	// Standby is the other node of a live migration; "" for none. A block with one has a Node, and Reservation.Instance.
+	Standby NodeID `json:"standby,omitempty"`
 	// Ledger is the ID of the node's ledger that claimed the block. After a boot, the new ledger of the node adopts the
 	// block by a compare-and-swap before it allocates from it.
 	Ledger string `json:"ledger,omitempty"`
@@ -44,6 +46,8 @@ type BlockSpec struct {
 	Owner string `json:"owner,omitempty"`
 	// InUse: a container uses an address of the block, or one is quarantined.
 	InUse bool `json:"inUse,omitempty"`
+	// StandbyReleaseRequested is for the Standby what ReleaseRequestedAt is for the Node.
+	StandbyReleaseRequested bool `json:"standbyReleaseRequested,omitempty"`
 	// MAC of the container's interface, only for a block of one address, if the ledger knows it.
 	MAC string `json:"mac,omitempty"`
 	// Reservation for Owner. A block without a Node has one.
@@ -65,6 +69,9 @@ func (b BlockSpec) QuotaNamespace() string {
 	return ipam.NamespaceOf(b.Owner)
 }
 
+// Names reports whether a node is the Node or the Standby of the block.
+func (b BlockSpec) Names(node NodeID) bool { return b.Node == node || b.Standby == node }
+
 // BlockName returns the name of the object of a block: the name of the pool, a dash and the address, and the prefix length
 // if the block has several addresses. Examples are lan-192.0.2.5, pods-10.5.0.64-26 and
 // lan-2001-0db8-0000-0000-0000-0000-0000-0005: a name of Kubernetes has no colon, and does not end with a dash.
@@ -83,11 +90,12 @@ var blocks = converter[Block]{BlockKind,
 	func(b Block) Object {
 		var reservation *v1alpha1.Reservation
 		if r := b.Reservation; !r.IsZero() {
-			reservation = &v1alpha1.Reservation{Kind: string(r.Kind), Interface: r.Interface, MAC: v1alpha1.MAC(r.MAC), Used: r.Used}
+			reservation = &v1alpha1.Reservation{Kind: string(r.Kind), Interface: r.Interface, MAC: v1alpha1.MAC(r.MAC), Instance: r.Instance, Used: r.Used}
 		}
 		return Object{Kind: BlockKind, Meta: b.Meta, Labels: map[string]string{v1alpha1.PoolLabel: b.PoolName}, Spec: encode(v1alpha1.IPBlockSpec{
 			Pool: v1alpha1.Name(b.PoolName), PoolUID: b.Pool, CIDR: v1alpha1.CIDR(b.CIDR.String()), Node: string(b.Node), Ledger: b.Ledger,
 			Owner: b.Owner, Namespace: ipam.NamespaceOf(b.Owner), InUse: b.InUse, MAC: v1alpha1.MAC(b.MAC),
+			Standby: string(b.Standby), StandbyReleaseRequested: b.StandbyReleaseRequested,
 			Reservation: reservation, ReservedAt: microTime(b.ReservedAt), ReleaseRequestedAt: microTime(b.ReleaseRequestedAt),
 		})}
 	},
@@ -102,10 +110,11 @@ var blocks = converter[Block]{BlockKind,
 		}
 		b := Block{o.Meta, BlockSpec{
 			Pool: shared(s.PoolUID), PoolName: shared(string(s.Pool)), CIDR: cidr, Node: NodeID(shared(s.Node)), Ledger: shared(s.Ledger),
+			Standby: NodeID(s.Standby), StandbyReleaseRequested: s.StandbyReleaseRequested,
 			Owner: s.Owner, InUse: s.InUse, MAC: string(s.MAC), ReservedAt: timeOf(s.ReservedAt), ReleaseRequestedAt: timeOf(s.ReleaseRequestedAt),
 		}}
 		if r := s.Reservation; r != nil {
-			b.Reservation = ipam.Reservation{Kind: ipam.OwnerKind(r.Kind), Interface: r.Interface, MAC: string(r.MAC), Used: r.Used}
+			b.Reservation = ipam.Reservation{Kind: ipam.OwnerKind(r.Kind), Interface: r.Interface, MAC: string(r.MAC), Instance: r.Instance, Used: r.Used}
 		}
 		return b, b.check()
 	},
@@ -140,6 +149,8 @@ func (b Block) check() error {
 		return ipam.FieldErrorf("spec.cidr", "%q is not an aligned prefix", b.CIDR)
 	case b.Node == "" && b.Reservation.IsZero():
 		return ipam.FieldErrorf("spec.node", "is missing, and the block is not reserved")
+	case b.Standby != "" && (b.Node == "" || b.Node == b.Standby || b.Reservation.Instance == ""):
+		return ipam.FieldErrorf("spec.standby", "needs another node that holds the block for a virtual machine")
 	case b.Owner == "" && !b.Reservation.IsZero():
 		return ipam.FieldErrorf("spec.owner", "is missing, and needed by the reservation")
 	case b.Owner != "" && !single:

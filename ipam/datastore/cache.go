@@ -534,7 +534,7 @@ func (c *collection[T]) apply(events []Event) (changed bool) {
 		}
 		current, exists := c.objects[e.Name]
 		c.reportLocked(old, current)
-		changed = changed || c.selector.Node != "" || existed != exists || invalid != len(c.invalid) ||
+		changed = changed || c.selector.Node != "" || c.selector.Standby != "" || existed != exists || invalid != len(c.invalid) ||
 			!reflect.DeepEqual(significant(valueOf(old)), significant(valueOf(current)))
 		if c.sorted != nil {
 			c.stale[e.Name] = true

@@ -83,21 +83,23 @@ type Selector struct {
 	Pool string
 	// Node selects the blocks of a node.
 	Node NodeID
-	// Owner selects the blocks of an owner. It cannot be combined with Node.
+	// Standby selects the blocks whose standby a node is. It cannot be combined with Node.
+	Standby NodeID
+	// Owner selects the blocks of an owner. It cannot be combined with Node or Standby.
 	Owner string
 	// Namespace selects the blocks whose owners are pods of a namespace. It cannot be combined with the other fields.
 	Namespace string
 }
 
-// Index returns the pool, the node, the owner and the namespace of a block; zero for other kinds.
+// Index returns the pool, the node, the standby, the owner and the namespace of a block; zero for other kinds.
 func (o Object) Index() Selector {
 	var s struct {
-		PoolUID, Node, Owner string
+		PoolUID, Node, Standby, Owner string
 	}
 	if o.Kind == BlockKind {
 		_ = json.Unmarshal(o.Spec, &s) // an error is reported when the block is decoded
 	}
-	return Selector{Pool: s.PoolUID, Node: NodeID(s.Node), Owner: s.Owner, Namespace: ipam.NamespaceOf(s.Owner)}
+	return Selector{Pool: s.PoolUID, Node: NodeID(s.Node), Standby: NodeID(s.Standby), Owner: s.Owner, Namespace: ipam.NamespaceOf(s.Owner)}
 }
 
 // Check returns why agents cannot use the object; nil if they can.

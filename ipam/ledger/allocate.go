@@ -88,10 +88,17 @@ func (t *tx) allocate(req ipam.AllocateRequest) (out ipam.Allocation, err error)
 			return out, err
 		}
 	}
-	if !req.Pool.Sticky {
+	if err := checkMachine(req); err != nil {
+		return out, err
+	}
+	if !req.Pool.Sticky && !alwaysReserves(req) {
 		req.Name = ""
 	}
+	pod := req.Owner
 	req.Owner = cmp.Or(req.Name, req.Owner) // from here on, a request with a Name reserves its addresses
+	if !req.Kind.AlwaysReserves() {
+		pod = req.Owner
+	}
 	old, found, err := t.attachment(req.Attachment)
 	if err != nil {
 		return out, err
@@ -120,7 +127,7 @@ func (t *tx) allocate(req ipam.AllocateRequest) (out ipam.Allocation, err error)
 	// Existing is false if the shared links have changed, so that a failed ADD releases the record: the links of the earlier ADD
 	// may be deleted by then.
 	out.Existing = keep && !out.Previous.Shared.UsesSharedLink()
-	if err := t.store(&out, req, choices, old); err != nil {
+	if err := t.store(&out, req, pod, choices, old); err != nil {
 		return out, err
 	}
 	if req.Shared.ParentMode != "" {
@@ -202,11 +209,11 @@ func (t *tx) allocatedTo(have ipam.AttachmentRecord, a netip.Addr) (ipam.Address
 	return r, err
 }
 
-// store writes the records of the attachment and its addresses, and sets out.Record and out.Addresses. old is the former
-// record of the attachment.
-func (t *tx) store(out *ipam.Allocation, req ipam.AllocateRequest, choices []choice, old ipam.AttachmentRecord) error {
+// store writes the records of the attachment and its addresses, and sets out.Record and out.Addresses. pod is the Owner of the
+// attachment, and old its former record.
+func (t *tx) store(out *ipam.Allocation, req ipam.AllocateRequest, pod string, choices []choice, old ipam.AttachmentRecord) error {
 	next := ipam.AttachmentRecord{
-		Attachment: req.Attachment, Runtime: req.Runtime, Netns: req.Netns, Owner: req.Owner, PodUID: req.PodUID, MAC: req.MAC, Shared: req.Shared, ConflictDetectionOff: req.ConflictDetectionOff, Since: t.now,
+		Attachment: req.Attachment, Runtime: req.Runtime, Netns: req.Netns, Owner: pod, PodUID: req.PodUID, MAC: req.MAC, Shared: req.Shared, ConflictDetectionOff: req.ConflictDetectionOff, Since: t.now,
 		NetworkRevision: req.NetworkRevision, PoolVLAN: req.Pool.VLAN, Machine: req.Machine,
 	}
 	if req.Leased {
@@ -222,7 +229,9 @@ func (t *tx) store(out *ipam.Allocation, req ipam.AllocateRequest, choices []cho
 			return err
 		}
 		if r := choices[0].record; isReservedFor(r, req) && req.MAC == "" && next.MAC != "" {
-			next.MAC = cmp.Or(r.Reservation.MAC, next.MAC)
+			if next.MAC = cmp.Or(r.Reservation.MAC, next.MAC); req.Machine.Standby {
+				next.MAC = cmp.Or(r.MAC, next.MAC) // the machine comes back, perhaps with a MAC that its first pod has requested
+			}
 		}
 	}
 	for _, c := range choices {
@@ -247,7 +256,7 @@ func (t *tx) store(out *ipam.Allocation, req ipam.AllocateRequest, choices []cho
 		requested := slices.ContainsFunc(req.Addresses, func(a netip.Addr) bool { return normalize(a) == c.addr })
 		err := t.setAddress(c.record, ipam.AddressRecord{Pool: next.Pool, PoolUID: next.PoolUID, Tenant: next.Tenant,
 			Address: out.Addresses[i].Prefix, Gateway: out.Addresses[i].Gateway, State: ipam.Allocated, Attachment: next.Attachment,
-			Owner: next.Owner, MAC: next.MAC, Since: t.now, Requested: requested, Reservation: reservationOf(c.record, req, next.MAC)})
+			Owner: req.Owner, MAC: next.MAC, Since: t.now, Requested: requested, Reservation: reservationOf(c.record, req, next.MAC), Role: roleOf(c.record, req)})
 		if err != nil {
 			return err
 		}
@@ -270,6 +279,12 @@ func (t *tx) store(out *ipam.Allocation, req ipam.AllocateRequest, choices []cho
 // isReservedFor reports whether an address is reserved for the interface of a request, or was until its time was over.
 func isReservedFor(r ipam.AddressRecord, req ipam.AllocateRequest) bool {
 	return req.Name != "" && r.Owner == req.Name && r.Reservation.Interface == req.Attachment.IfName
+}
+
+// isReservedForInstance is isReservedFor, but in a cluster pool only if the reservation is also that of the request's instance of a
+// virtual machine. Another node may still have a pod of an earlier instance, which the agent finds out.
+func isReservedForInstance(r ipam.AddressRecord, req ipam.AllocateRequest) bool {
+	return isReservedFor(r, req) && (req.Pool.UID == "" || r.Reservation.Instance == req.Machine.UID)
 }
 
 // isReservedForOther reports whether a reservation keeps the request from getting an address. In a pool that is no longer sticky,
@@ -356,6 +371,8 @@ func (c *chooser) chooseRequested(n int, a netip.Addr) error {
 	case c.taken[a]:
 		return &ipam.AddressInUseError{Addr: a, Reason: "an address of this host or, with linkInContainer, of this container"}
 	case r.State == "" || r.Expired(c.now):
+	case r.State == ipam.Allocated && c.req.Kind.AlwaysReserves() && isReservedFor(r, c.req):
+		return &ipam.OwnerAddressError{Addr: a, Owner: r.Owner, Attachment: r.Attachment}
 	case r.State != ipam.Cooldown:
 		return &ipam.AddressInUseError{Addr: a, Reason: r.Description()}
 	case c.isReservedForOther(r):
@@ -368,7 +385,7 @@ func (c *chooser) chooseRequested(n int, a netip.Addr) error {
 	}
 	// The agent makes reservations, and knows whether the namespace of a pod may have an address outside of the ranges.
 	_, inRange := p.Find(a)
-	unreserved := c.req.Name != "" && !isReservedFor(r, c.req)
+	unreserved := c.req.Name != "" && !isReservedForInstance(r, c.req)
 	unchecked := !inRange && ipam.IsPod(c.req.Owner) && r.Owner != c.req.Owner && !c.req.AgentAsked
 	if !allowed || p.UID != "" && (unreserved || unchecked) {
 		return &ipam.AskAgentError{Pool: p.Name, Reserve: c.req.Name != "", Err: &ipam.AddressInUseError{Addr: a, Reason: "in no block of this node"}}
@@ -387,7 +404,7 @@ func (c *chooser) chooseAny(i int) error {
 	switch {
 	case err != nil:
 		return err
-	case p.UID != "" && c.req.Name != "" && !isReservedFor(c.out[i].record, c.req):
+	case p.UID != "" && c.req.Name != "" && !isReservedForInstance(c.out[i].record, c.req):
 		// The record of a block has the reservation before a container has the address: the node may lose its power at any time.
 		return c.noAddress(i, false, fmt.Errorf("pool %q: this node has no address that is reserved for %s", p.Name, c.req.Name))
 	case ok:
@@ -421,7 +438,7 @@ func (c *chooser) checkOwnerHasNoAddress(i int) error {
 	}
 	network := join(a.Network)
 	return scanRecords(c.tx, bucketAttachment, network, network, func(earlier ipam.AttachmentRecord) (bool, error) {
-		if earlier.Owner != c.req.Name || earlier.Tenant != p.Tenant || earlier.Attachment.ContainerID == a.ContainerID {
+		if earlier.Owner != c.req.Name && !c.req.Kind.AlwaysReserves() || earlier.Tenant != p.Tenant || earlier.Attachment.ContainerID == a.ContainerID {
 			return true, nil
 		}
 		for _, addr := range earlier.Addresses {
@@ -466,7 +483,7 @@ func (c *chooser) chooseLastOfOwner(i int) (ok bool, err error) {
 	var best choice
 	sameInterface := func(r ipam.AddressRecord) bool { return r.Attachment.IfName == c.req.Attachment.IfName }
 	better := func(r ipam.AddressRecord) bool {
-		if reserved := isReservedFor(r, c.req); reserved != isReservedFor(best.record, c.req) {
+		if reserved := isReservedForInstance(r, c.req); reserved != isReservedForInstance(best.record, c.req) {
 			return reserved
 		}
 		if same := sameInterface(r); best.record.State != "" && same != sameInterface(best.record) {

@@ -270,8 +270,9 @@ func addUse(b *ipam.BlockOnNode, r ipam.AddressRecord) {
 	}
 	if b.CIDR.IsSingleIP() && r.State != ipam.Quarantined {
 		b.Owner, b.Reservation = r.Owner, r.Reservation
+		b.Released = r.State == ipam.Cooldown && r.Attachment != ipam.AttachmentID{}
 		if r.State == ipam.Allocated {
-			b.MAC = r.MAC
+			b.MAC, b.Role = r.MAC, r.Role
 		}
 	}
 }
@@ -355,7 +356,7 @@ func (l *Ledger) AddBlock(ctx context.Context, poolUID string, cidr netip.Prefix
 }
 
 // AddReserved is AddBlock for a block of one address, and gives the address the reservation that the record of the block has. That
-// may be none. An address that is quarantined, or allocated to another owner, does not change.
+// may be none. An address that is quarantined, or allocated to another owner or instance, does not change.
 func (l *Ledger) AddReserved(ctx context.Context, poolUID string, cidr netip.Prefix, revision int64, owner string, reservation ipam.Reservation) error {
 	return l.addBlock(ctx, poolUID, cidr, revision, func(t *tx, p ipam.Pool) error {
 		old, err := t.address(p.Tenant, cidr.Addr())
@@ -366,7 +367,7 @@ func (l *Ledger) AddReserved(ctx context.Context, poolUID string, cidr netip.Pre
 			return err
 		case same && !reservation.IsZero() && old.State == ipam.Cooldown:
 			next.Reservation = reservation
-		case old.State == ipam.Allocated && (old.Owner == "" || old.Owner == owner):
+		case old.State == ipam.Allocated && (old.Owner == "" || old.Owner == owner) && cmp.Or(old.Reservation.Instance, reservation.Instance) == reservation.Instance:
 			next.Owner, next.Reservation = owner, reservation
 		case old.State == ipam.Allocated, old.State == ipam.Quarantined && !old.Expired(t.now):
 		case !reservation.IsZero():

@@ -85,10 +85,10 @@ func (t *tx) releaseAddress(attachment ipam.AttachmentRecord, r ipam.AddressReco
 
 // afterRelease returns the new record of a released address; zero if the address becomes free immediately.
 func afterRelease(p ipam.Pool, r ipam.AddressRecord, req ipam.ReleaseRequest, now time.Time) ipam.AddressRecord {
-	if !p.Sticky {
+	if !p.Sticky && !r.Reservation.Kind.AlwaysReserves() {
 		r.Reservation = ipam.Reservation{}
 	}
-	r.Pool, r.PoolUID, r.Since = p.Name, p.UID, now
+	r.Pool, r.PoolUID, r.Since, r.Role = p.Name, p.UID, now, ""
 	for _, c := range req.Conflicts {
 		if normalize(c.Address) == r.Address.Addr() && !r.Reservation.Used {
 			r.State, r.Until, r.Reason, r.Reservation = ipam.Quarantined, now.Add(quarantine(p)), c.Reason, ipam.Reservation{}

@@ -30,6 +30,8 @@ type savedAddress struct {
 	// Netns is the last element of the path of the container's namespace: a process may see the same directory at /run,
 	// /var/run or below /proc/1/root.
 	Netns string `json:"netns,omitempty"`
+	// Pod is the Owner of the attachment, if that is not the one of the address.
+	Pod string `json:"pod,omitempty"`
 	// StickyFor is that of the pool, if the address is reserved.
 	StickyFor time.Duration `json:"stickyFor,omitempty"`
 	// InDatastore: the address is a block of a cluster pool. The record of the block has its owner and its reservation.
@@ -48,7 +50,7 @@ func isReservation(r ipam.AddressRecord) bool { return !r.Reservation.IsZero() &
 func (s savedAddress) kept(now time.Time) (r ipam.AddressRecord, ok bool) {
 	if r = s.AddressRecord; r.State == ipam.Allocated {
 		r.State, r.Since, r.Until, r.Reservation.Used = ipam.Cooldown, now, now.Add(s.StickyFor), !r.Reservation.IsZero()
-		r.LeaseEnd = time.Time{}
+		r.LeaseEnd, r.Role = time.Time{}, ""
 	}
 	switch {
 	case r.State != ipam.Cooldown, s.InDatastore:
@@ -141,6 +143,9 @@ func (t *tx) toSaved(r ipam.AddressRecord) (savedAddress, error) {
 	if a.Lease != nil {
 		s.Leased, s.Boot = &a, string(t.Bucket(bucketMeta).Get(keyBoot))
 	}
+	if a.Owner != r.Owner {
+		s.Pod = a.Owner
+	}
 	if s.Netns = filepath.Base(a.Netns.Path); err != nil || !isReservation(r) {
 		return s, err
 	}
@@ -225,6 +230,9 @@ func (l *Ledger) restore(t *tx, found []ipam.DiscoveredAttachment) error {
 		if all[key], err = t.restoreAddress(s); err != nil {
 			return err
 		}
+		if err := t.restorePod(s); err != nil {
+			return err
+		}
 	}
 	if rewrite {
 		if err := fileutil.WriteFile(l.savedPath(), all.text(), 0o600); err != nil {
@@ -254,4 +262,18 @@ func (t *tx) restoreAddress(s savedAddress) (savedAddress, error) {
 	next.Pool, next.Owner, next.Reservation = s.Pool, s.Owner, s.Reservation
 	p := ipam.Pool{Name: s.Pool, Cooldown: ipam.DefaultCooldown, Sticky: true, StickyFor: s.StickyFor}
 	return s, errors.Join(t.setPool(p), t.setAddress(old, next))
+}
+
+// restorePod gives an attachment that was found in the kernel its pod, and its address the role.
+func (t *tx) restorePod(s savedAddress) error {
+	if s.Pod == "" {
+		return nil
+	}
+	old, _, err := t.attachment(s.Attachment)
+	if err != nil || !slices.Contains(old.Addresses, s.Address.Addr()) {
+		return err
+	}
+	next := old
+	next.Owner = s.Pod
+	return errors.Join(t.setAttachment(old, next), t.changeRole(s.Tenant, s.Address.Addr(), "", s.Role))
 }

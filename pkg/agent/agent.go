@@ -118,7 +118,7 @@ func Run(ctx context.Context, c config.Config, pluginDir string, log *slog.Logge
 		watched := backend
 		if c.Datastore.Kubernetes != nil {
 			a.controller = stream.NewClient(c.Node)
-			watched = &ownblocks.Backend{Backend: backend, Node: c.Node, Controller: a.controller}
+			watched = ownblocks.NewBackend(backend, c.Node, a.controller)
 		}
 		cache = datastore.NewCache(watched)
 	}

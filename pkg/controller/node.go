@@ -109,6 +109,9 @@ func (t *term) updateRemovals(c *cluster) {
 		if b.Node != "" {
 			held[b.Node] = append(held[b.Node], b.Revision)
 		}
+		if b.Standby != "" {
+			held[b.Standby] = append(held[b.Standby], b.Revision)
+		}
 	}
 	removals := make(map[datastore.NodeID]*removal)
 	for node, revisions := range held {

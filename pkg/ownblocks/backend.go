@@ -15,11 +15,21 @@ import (
 // patience is the longest wait for another controller, after a call has ended, before the datastore is watched.
 const patience = 4 * time.Second
 
-// Backend is an agent's side. One Cache may use it: the blocks of Node must have one reader, which lists before it watches.
-type Backend struct {
+// NewBackend returns an agent's side. One Cache may use it: the blocks that node holds, and those whose standby it is, must each have
+// one reader, which lists before it watches.
+func NewBackend(b datastore.Backend, node datastore.NodeID, controller *stream.Client) datastore.Backend {
+	for _, q := range []request{{}, {Standby: true}} {
+		b = &backend{Backend: b, controller: controller, request: q, selector: q.selector(node)}
+	}
+	return b
+}
+
+// backend has a controller serve the watches of one selector.
+type backend struct {
 	datastore.Backend
-	Node       datastore.NodeID
-	Controller *stream.Client
+	controller *stream.Client
+	request    request
+	selector   datastore.Selector
 
 	// known are the blocks that the reader has, by name.
 	known map[string]datastore.Meta
@@ -27,12 +37,12 @@ type Backend struct {
 	served bool
 }
 
-func (b *Backend) isOwn(kind datastore.Kind, s datastore.Selector) bool {
-	return kind == datastore.BlockKind && s == datastore.Selector{Node: b.Node}
+func (b *backend) isOwn(kind datastore.Kind, s datastore.Selector) bool {
+	return kind == datastore.BlockKind && s == b.selector
 }
 
 // List implements datastore.Backend.
-func (b *Backend) List(ctx context.Context, kind datastore.Kind, s datastore.Selector) (datastore.List, error) {
+func (b *backend) List(ctx context.Context, kind datastore.Kind, s datastore.Selector) (datastore.List, error) {
 	l, err := b.Backend.List(ctx, kind, s)
 	if err == nil && b.isOwn(kind, s) {
 		b.known = make(map[string]datastore.Meta)
@@ -44,25 +54,25 @@ func (b *Backend) List(ctx context.Context, kind datastore.Kind, s datastore.Sel
 }
 
 // Watch implements datastore.Backend. A controller may combine several changes of a block.
-func (b *Backend) Watch(ctx context.Context, kind datastore.Kind, s datastore.Selector, after int64, f func([]datastore.Event, int64) error) error {
+func (b *backend) Watch(ctx context.Context, kind datastore.Kind, s datastore.Selector, after int64, f func([]datastore.Event, int64) error) error {
 	if !b.isOwn(kind, s) {
 		return b.Backend.Watch(ctx, kind, s, after, f)
 	}
 	if b.served {
 		waiting, cancel := context.WithTimeout(ctx, patience/2+rand.N(patience/2))
-		_ = b.Controller.Wait(waiting) // Err tells below
+		_ = b.controller.Wait(waiting) // Err tells below
 		cancel()
 	}
 	for b.served = false; ; {
 		// Each source is used until the connection changes.
-		changed := b.Controller.Changed()
-		if b.Controller.Err() == nil {
+		changed := b.controller.Changed()
+		if b.controller.Err() == nil {
 			err := until(ctx, changed, nil, func(ctx context.Context) error { return b.call(ctx, after, f) })
 			if b.served { // the datastore may have been restored, which the reader finds out
 				return fmt.Errorf("%w: %w", datastore.ErrInterrupted, err)
 			}
 		}
-		err := until(ctx, changed, b.Controller.Wait, func(ctx context.Context) error {
+		err := until(ctx, changed, b.controller.Wait, func(ctx context.Context) error {
 			return b.Backend.Watch(ctx, kind, s, after, func(events []datastore.Event, revision int64) error {
 				for _, e := range events {
 					if b.known[e.Name] = e.Meta; e.Deleted {
@@ -80,9 +90,9 @@ func (b *Backend) Watch(ctx context.Context, kind datastore.Kind, s datastore.Se
 }
 
 // call reports the changes that a controller has after a revision. One that is behind has none yet.
-func (b *Backend) call(ctx context.Context, after int64, f func([]datastore.Event, int64) error) error {
+func (b *backend) call(ctx context.Context, after int64, f func([]datastore.Event, int64) error) error {
 	theirs := make(map[string]datastore.Object)
-	return stream.Call(ctx, b.Controller, Method, struct{}{}, func(m message) error {
+	return stream.Call(ctx, b.controller, Method, b.request, func(m message) error {
 		for _, o := range m.Blocks {
 			theirs[o.Name] = o
 		}

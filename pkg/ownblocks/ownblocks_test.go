@@ -70,7 +70,7 @@ func TestSources(t *testing.T) {
 	db := datastoretest.NewFake()
 	store, direct, slow := datastore.Client{Backend: db}, &counted{Backend: db}, &paused{Backend: db}
 	server, client := streamtest.NewServer(t), streamtest.NewClient(t, "n1")
-	all, cache := datastore.NewCache(slow), datastore.NewCache(&ownblocks.Backend{Backend: direct, Node: "n1", Controller: client})
+	all, cache := datastore.NewCache(slow), datastore.NewCache(ownblocks.NewBackend(direct, "n1", client))
 	ownblocks.Serve(server.Server, all)
 	var versions atomic.Int32 // that the cache has got, with deletions
 	cache.FollowBlocks(own, func(_, _ datastore.Block) { versions.Add(1) })

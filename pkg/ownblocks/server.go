@@ -19,7 +19,31 @@ import (
 )
 
 // Method sends the blocks of the calling node, and then their changes.
-const Method stream.Method[struct{}, message] = "own-blocks"
+const Method stream.Method[request, message] = "own-blocks"
+
+// request says which blocks of its node an agent wants.
+type request struct {
+	// Standby: those whose standby it is, instead of those that it holds.
+	Standby bool `json:"standby,omitempty"`
+}
+
+func (q request) selector(node datastore.NodeID) datastore.Selector {
+	if q.Standby {
+		return datastore.Selector{Standby: node}
+	}
+	return datastore.Selector{Node: node}
+}
+
+// reader is a request of a node.
+type reader struct {
+	node datastore.NodeID
+	request
+}
+
+// readersOf returns those that a block is for. One without a node stands for none.
+func readersOf(b *datastore.Block) [2]reader {
+	return [2]reader{{node: b.Node}, {b.Standby, request{Standby: true}}}
+}
 
 const (
 	// chunkSize is the number of blocks and names in a message.
@@ -45,24 +69,24 @@ type server struct {
 
 	mu       sync.Mutex
 	revision int64
-	// blocks has those of each node that holds some, by name.
-	blocks map[datastore.NodeID]map[string]*datastore.Block
-	// triggers wake the latest call of each node.
-	triggers map[datastore.NodeID]chan struct{}
+	// blocks has those of each reader that has some, by name.
+	blocks map[reader]map[string]*datastore.Block
+	// triggers wake the latest call of each reader.
+	triggers map[reader]chan struct{}
 }
 
 // change is one of a block.
 type change struct {
 	name string
-	// oldNode is "" for a new block.
-	oldNode datastore.NodeID
+	// before are its readers before the change.
+	before [2]reader
 }
 
 // Serve has a server answer agents with the blocks of a cache. Call it before the cache runs.
 func Serve(agents *stream.Server, cache *datastore.Cache) {
-	s := &server{cache: cache, blocks: make(map[datastore.NodeID]map[string]*datastore.Block), triggers: make(map[datastore.NodeID]chan struct{})}
+	s := &server{cache: cache, blocks: make(map[reader]map[string]*datastore.Block), triggers: make(map[reader]chan struct{})}
 	cache.FollowBlocks(datastore.Selector{}, func(old, updated datastore.Block) {
-		s.pending = append(s.pending, change{cmp.Or(old.Name, updated.Name), old.Node})
+		s.pending = append(s.pending, change{cmp.Or(old.Name, updated.Name), readersOf(&old)})
 	})
 	cache.FollowBlockBatches(datastore.Selector{}, s.apply)
 	stream.Handle(agents, Method, s.serve)
@@ -76,17 +100,26 @@ func (s *server) apply(batch datastore.Batch) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, c := range s.pending {
-		if delete(s.blocks[c.oldNode], c.name); len(s.blocks[c.oldNode]) == 0 {
-			delete(s.blocks, c.oldNode)
-		}
-		if b := s.cache.Block(c.name); b != nil && b.Node != "" { // as it is at the end of the batch
-			if s.blocks[b.Node] == nil {
-				s.blocks[b.Node] = make(map[string]*datastore.Block)
+		for _, r := range c.before {
+			if delete(s.blocks[r], c.name); len(s.blocks[r]) == 0 {
+				delete(s.blocks, r)
 			}
-			s.blocks[b.Node][b.Name] = b
-			notify(s.triggers[b.Node])
+			notify(s.triggers[r])
 		}
-		notify(s.triggers[c.oldNode])
+		b := s.cache.Block(c.name) // as it is at the end of the batch
+		if b == nil {
+			continue
+		}
+		for _, r := range readersOf(b) {
+			if r.node == "" {
+				continue
+			}
+			if s.blocks[r] == nil {
+				s.blocks[r] = make(map[string]*datastore.Block)
+			}
+			s.blocks[r][b.Name] = b
+			notify(s.triggers[r])
+		}
 	}
 	s.pending, s.revision = nil, batch.Revision
 }
@@ -99,25 +132,25 @@ func notify(trigger chan<- struct{}) {
 	}
 }
 
-// serve answers a call. It ends an earlier one of the node.
-func (s *server) serve(ctx context.Context, node datastore.NodeID, _ struct{}, send func(message) error) error {
-	trigger := make(chan struct{}, 1)
+// serve answers a call. It ends an earlier one of the node with the same request.
+func (s *server) serve(ctx context.Context, node datastore.NodeID, q request, send func(message) error) error {
+	r, trigger := reader{node, q}, make(chan struct{}, 1)
 	s.mu.Lock()
-	notify(s.triggers[node])
-	s.triggers[node] = trigger
+	notify(s.triggers[r])
+	s.triggers[r] = trigger
 	s.mu.Unlock()
 	defer func() {
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		if s.triggers[node] == trigger {
-			delete(s.triggers, node)
+		if s.triggers[r] == trigger {
+			delete(s.triggers, r)
 		}
 	}()
 	sent, sentRevision := make(map[string]int64), int64(0)
 	for {
 		s.mu.Lock()
-		changed, deleted := difference(sent, s.blocks[node], func(b *datastore.Block) int64 { return b.Revision })
-		revision, replaced := s.revision, s.triggers[node] != trigger
+		changed, deleted := difference(sent, s.blocks[r], func(b *datastore.Block) int64 { return b.Revision })
+		revision, replaced := s.revision, s.triggers[r] != trigger
 		s.mu.Unlock()
 		switch {
 		case replaced:

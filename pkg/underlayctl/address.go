@@ -345,6 +345,11 @@ func (a *app) release(cmd *cobra.Command, pool string, addr netip.Addr, force bo
 		err := fmt.Errorf("address %s is %s, whose namespace %s exists", addr, v.Description(), v.Netns.Path)
 		return v.AddressRecord, withHint(err, "stop the container, which releases the address; with --force others get it while the container uses it")
 	}
+	if v.State == ipam.Cooldown && v.Reservation.Instance != "" { // the ledger would free it under the pod of another node
+		if err := a.withDatastore(func(c datastore.Client) error { return endReservation(cmd.Context(), c, v.AddressRecord) }); err != nil {
+			return v.AddressRecord, err
+		}
+	}
 	l := client.Host()
 	defer l.Notify()
 	if err := l.ReleaseAddress(cmd.Context(), v.AddressRecord); err != nil || v.State != ipam.Cooldown || v.PoolUID == "" || v.Reservation.IsZero() {
@@ -362,6 +367,9 @@ func endReservation(ctx context.Context, c datastore.Client, r ipam.AddressRecor
 		case errors.Is(err, datastore.ErrNotFound), err == nil && (b.Reservation.IsZero() || b.Owner != r.Owner):
 			return nil
 		case err != nil:
+		case b.Standby != "":
+			err := fmt.Errorf("address %s is in a live migration of %s, between nodes %s and %s", r.Address.Addr(), b.Owner, b.Node, b.Standby)
+			return withHint(err, "stop the virtual machine, or delete a node that is switched off for good")
 		case b.Node == "":
 			err = c.DeleteBlock(ctx, b)
 		default:

@@ -31,7 +31,8 @@ func (a *app) blockList() *cobra.Command {
 		Long: `List the blocks of cluster pools. A block without a node is reserved for its owner.
 If a block is one address, IN USE says whether a container uses it or it is quarantined.
 OWNER is the pod or container that uses the address or, if it is not in use, had it last.
-RESERVED is the interface of that owner for which a sticky pool keeps the address.`,
+RESERVED is the interface of that owner for which the pool keeps the address.
+STANDBY is the other node of a virtual machine that migrates.`,
 		Example: "  underlayctl block list --pool pods --node n1",
 		Args:    cobra.ExactArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -59,7 +60,7 @@ RESERVED is the interface of that owner for which a sticky pool keeps the addres
 				}
 				views := []blockView{}
 				for _, b := range all {
-					if (pool == "" || b.Pool == onlyPool.UID) && (node == "" || b.Node == onlyNode.Node) {
+					if (pool == "" || b.Pool == onlyPool.UID) && (node == "" || b.Names(onlyNode.Node)) {
 						views = append(views, blockView{hostnames[b.Node], b.BlockSpec})
 					}
 				}
@@ -67,9 +68,9 @@ RESERVED is the interface of that owner for which a sticky pool keeps the addres
 					return cmp.Or(cmp.Compare(a.PoolName, b.PoolName), a.CIDR.Compare(b.CIDR))
 				})
 				return a.print(cmd, views, func(t *table) {
-					t.Row("POOL", "BLOCK", "NODE", "IN USE", "OWNER", "RESERVED", "MAC")
+					t.Row("POOL", "BLOCK", "NODE", "IN USE", "OWNER", "RESERVED", "MAC", "STANDBY")
 					for _, b := range views {
-						t.Row(b.PoolName, b.CIDR, string(b.Node), yesNo(b.InUse), shortID(b.Owner), b.Reservation.Interface, cmp.Or(b.MAC, b.Reservation.MAC))
+						t.Row(b.PoolName, b.CIDR, string(b.Node), yesNo(b.InUse), shortID(b.Owner), b.Reservation.Interface, cmp.Or(b.MAC, b.Reservation.MAC), string(b.Standby))
 					}
 				})
 			})

@@ -50,15 +50,17 @@ func nodeViews(cmd *cobra.Command, c datastore.Client) ([]nodeView, []datastore.
 		views = append(views, nodeView{Node: datastore.NodeID(n.Name), NodeSpec: n.NodeSpec})
 	}
 	for _, b := range all {
-		if b.Node == "" {
-			continue
+		for _, node := range []datastore.NodeID{b.Node, b.Standby} {
+			if node == "" {
+				continue
+			}
+			i := slices.IndexFunc(views, func(v nodeView) bool { return v.Node == node })
+			if i < 0 {
+				i = len(views)
+				views = append(views, nodeView{Node: node})
+			}
+			views[i].Blocks++
 		}
-		i := slices.IndexFunc(views, func(v nodeView) bool { return v.Node == b.Node })
-		if i < 0 {
-			i = len(views)
-			views = append(views, nodeView{Node: b.Node})
-		}
-		views[i].Blocks++
 	}
 	for i := range views {
 		_, views[i].Connected = sessions[views[i].Node.Session()]

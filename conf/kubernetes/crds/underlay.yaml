@@ -379,6 +379,10 @@ spec:
     - jsonPath: .spec.owner
       name: Owner
       type: string
+    - jsonPath: .spec.standby
+      name: Standby
+      priority: 1
+      type: string
     - jsonPath: .spec.reservation.interface
       name: Reserved
       priority: 1
@@ -471,6 +475,11 @@ spec:
                 description: Reservation keeps the address for the owner, also while
                   no node holds the block.
                 properties:
+                  instance:
+                    description: |-
+                      Instance is the UID of the VirtualMachineInstance that has the address, or had it last. Only its pods may have the
+                      address at the same time.
+                    type: string
                   interface:
                     description: Interface is the name of the interface in the container.
                     minLength: 1
@@ -481,6 +490,8 @@ spec:
                       the StatefulSet no longer has that ordinal. Name is the name of a container: it does so after stickyFor of the pool.
                     enum:
                     - StatefulSet
+                    - VirtualMachine
+                    - IPAMClaim
                     - Name
                     type: string
                   mac:
@@ -502,6 +513,15 @@ spec:
                   has been only reserved since.
                 format: date-time
                 type: string
+              standby:
+                description: |-
+                  Standby is the other node of a live migration, on which a pod of the same virtual machine has the address: the target
+                  until the machine runs there, and then the source until its pod has ended. It gets the block when the node releases it.
+                type: string
+              standbyReleaseRequested:
+                description: StandbyReleaseRequested is true if the standby was removed
+                  from the cluster. If it still runs, it clears the field.
+                type: boolean
             required:
             - cidr
             - pool
@@ -516,12 +536,18 @@ spec:
               message: a reservation needs an owner
               reason: FieldValueRequired
               rule: '!has(self.reservation) || has(self.owner)'
+            - fieldPath: .standby
+              message: a standby needs another node that holds the block for a virtual
+                machine
+              rule: '!has(self.standby) || has(self.node) && self.node != self.standby
+                && self.?reservation.?instance.hasValue()'
         required:
         - spec
         type: object
     selectableFields:
     - jsonPath: .spec.poolUID
     - jsonPath: .spec.node
+    - jsonPath: .spec.standby
     - jsonPath: .spec.owner
     - jsonPath: .spec.namespace
     served: true

@@ -276,7 +276,9 @@ func lists(ctx context.Context, t *testing.T, db Database) {
 	}
 	update(ctx, t, db.A, create(ctx, t, db.A, block(poolB, 2, "node-2")))
 	create(ctx, t, db.A, owned(poolA, 4, "default/web"))
-	create(ctx, t, db.A, owned(poolB, 4, "default/web"))
+	migrating := owned(poolB, 4, "default/web")
+	migrating.Spec = fmt.Appendf(migrating.Spec[:len(migrating.Spec)-1], `,"standby":"node-1","reservation":{"kind":"VirtualMachine","interface":"net1","instance":"1"}}`)
+	create(ctx, t, db.A, migrating)
 	next := owned(poolA, 5, "default/db")
 	next.Meta = create(ctx, t, db.A, owned(poolA, 5, "default/web")).Meta
 	last := update(ctx, t, db.A, next)
@@ -291,6 +293,9 @@ func lists(ctx context.Context, t *testing.T, db Database) {
 		{Owner: "default"}:                  {},
 		{Node: "node-1"}:                    {block(poolA, 1, ""), block(poolA, 3, ""), block(poolB, 1, "")},
 		{Pool: poolA, Node: "node-1"}:       {block(poolA, 1, ""), block(poolA, 3, "")},
+		{Standby: "node-1"}:                 {block(poolB, 4, "")},
+		{Pool: poolA, Standby: "node-1"}:    {},
+		{Standby: "node-2"}:                 {},
 		{Pool: poolB, Node: "node-10"}:      {},
 	} {
 		l := list(ctx, t, db.B, datastore.BlockKind, s)

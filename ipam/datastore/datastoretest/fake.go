@@ -110,7 +110,7 @@ func matches(kind datastore.Kind, s datastore.Selector, o stored) bool {
 	has := o.index
 	return o.Kind == kind && (s.Name == "" || s.Name == o.Name) &&
 		(s.Pool == "" || s.Pool == has.Pool) && (s.Node == "" || s.Node == has.Node) && (s.Owner == "" || s.Owner == has.Owner) &&
-		(s.Namespace == "" || s.Namespace == has.Namespace)
+		(s.Standby == "" || s.Standby == has.Standby) && (s.Namespace == "" || s.Namespace == has.Namespace)
 }
 
 // Create implements datastore.Backend.

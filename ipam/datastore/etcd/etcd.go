@@ -3,6 +3,7 @@
 //	/underlay/<resource>/<name>                   an object, such as ippools/lan, in JSON as kubectl prints it
 //	/underlay/pool-block/<pool UID>/...           a copy of each block, to list the blocks of a pool
 //	/underlay/node-block/<node>/<pool UID>/...    the same for the blocks of a node
+//	/underlay/standby-block/<node>/<pool UID>/... for those whose standby it is
 //	/underlay/owner-block/<owner>/<pool UID>/...  and for those of an owner, or of a namespace
 //	/underlay/session/<name>                      the holder of a session, with a lease
 //
@@ -205,6 +206,8 @@ func keyRange(kind datastore.Kind, s datastore.Selector) (from, end string) {
 		return objectKey(kind, s.Name), objectKey(kind, s.Name) + "\x00"
 	case s.Node != "":
 		from = root + "node-block/" + string(s.Node) + "/" + pool
+	case s.Standby != "":
+		from = root + "standby-block/" + string(s.Standby) + "/" + pool
 	case s.Owner != "":
 		from = root + "owner-block/" + url.PathEscape(s.Owner) + "/" + pool // it has a slash
 	case s.Namespace != "":
@@ -217,13 +220,14 @@ func keyRange(kind datastore.Kind, s datastore.Selector) (from, end string) {
 	return from, clientv3.GetPrefixRangeEnd(from)
 }
 
-// copyKeys returns the keys of the copies by which the blocks of a pool, a node and an owner are listed.
+// copyKeys returns the keys of the copies by which the blocks of a pool, a node, a standby and an owner are listed.
 func copyKeys(o datastore.Object) (keys []string) {
 	index := o.Index()
 	if index.Pool == "" {
 		return nil
 	}
-	for _, s := range []datastore.Selector{{Pool: index.Pool}, {Pool: index.Pool, Node: index.Node}, {Pool: index.Pool, Owner: index.Owner}} {
+	for _, s := range []datastore.Selector{{Pool: index.Pool}, {Pool: index.Pool, Node: index.Node}, {Pool: index.Pool, Standby: index.Standby},
+		{Pool: index.Pool, Owner: index.Owner}} {
 		if prefix, _ := keyRange(o.Kind, s); !slices.Contains(keys, prefix+o.Name) {
 			keys = append(keys, prefix+o.Name)
 		}

@@ -127,7 +127,8 @@ func path(kind datastore.Kind) string {
 
 // fieldSelector converts a selector. The resource definition of IPBlock makes its fields selectable.
 func fieldSelector(s datastore.Selector) string {
-	set := fields.Set{"metadata.name": s.Name, "spec.poolUID": s.Pool, "spec.node": string(s.Node), "spec.owner": s.Owner, "spec.namespace": s.Namespace}
+	set := fields.Set{"metadata.name": s.Name, "spec.poolUID": s.Pool, "spec.node": string(s.Node), "spec.standby": string(s.Standby),
+		"spec.owner": s.Owner, "spec.namespace": s.Namespace}
 	maps.DeleteFunc(set, func(_, value string) bool { return value == "" })
 	return set.AsSelector().String()
 }

@@ -35,6 +35,8 @@ type State struct {
 	// Pools of the cluster, and the blocks that this node holds, by the UID of their pool.
 	Pools  []ipam.Pool               `json:"pools,omitempty"`
 	Blocks map[string][]netip.Prefix `json:"blocks,omitempty"`
+	// Machines: this node has claimed addresses for virtual machines; see block.Config.HasMachines.
+	Machines bool `json:"machines,omitempty"`
 }
 
 // ReadState reads node.json. found is false if the file is missing or belongs to another node, as on a cloned host.
@@ -82,6 +84,12 @@ func (f *stateFile) epoch() int64 {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return f.want.Epoch
+}
+
+func (f *stateFile) hasMachines() bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.want.Machines
 }
 
 // SetBlocks implements block.BlockStore.

@@ -146,7 +146,9 @@ func (t *Task) register(ctx context.Context) (*registration, error) {
 		t.Log.Warn("the datastore was restored from a backup, or node.json is missing: this node takes back the blocks that it uses", "record", stored, "known", known)
 		// Until the recovery is over the record stays behind the file: an agent that starts meanwhile recovers again.
 		t.file.update(func(s *State) { s.Epoch = r.epoch })
-		t.wasMember.Store(true)
+		if !t.wasMember.Swap(true) {
+			t.noteMachines() // the lost file may have said so
+		}
 		if err := t.waitPools(ctx); err != nil {
 			return nil, err
 		}

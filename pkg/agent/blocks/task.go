@@ -146,6 +146,9 @@ func New(c Config) (*Task, error) {
 	have, found, err := ReadState(c.StateFile, c.Node)
 	t.file.want = have
 	t.wasMember.Store(found)
+	if have.Machines {
+		c.State.FollowStandbys()
+	}
 	if err != nil {
 		c.Log.Warn("node.json cannot be read: this node takes its blocks as if the datastore had been restored", "err", err)
 	}
@@ -153,7 +156,7 @@ func New(c Config) (*Task, error) {
 		t.known[p.Name], t.onLink[p.UID] = p.UID, p.OnLink
 	}
 	t.manager, err = block.New(block.Config{Ledger: c.Ledger, Datastore: t.Client, Node: c.Node, Pools: t.Pools, Store: t.file, Notify: t.notify,
-		Hints:  t.hints.Hint,
+		Hints: t.hints.Hint, HasMachines: t.file.hasMachines,
 		Cached: func() ([]datastore.Block, bool) { own := t.cluster().OwnBlocks; return own, own != nil }})
 	return t, err
 }
@@ -417,9 +420,12 @@ func (t *Task) claim(ctx context.Context, q client.Claim, awaits netip.Addr) err
 			if err := t.checkRequested(p, q.Addresses); err != nil {
 				return err
 			}
-			derived := ipam.AllocateRequest{Pool: p.Pool, Attachment: ipam.AttachmentID{Network: q.Network}, MACPrefix: q.MACPrefix}
+			if q.Reservation.Instance != "" && !t.noteMachines() {
+				return &block.RetryError{Err: fmt.Errorf("cannot write %s, which a node needs for virtual machines; check its file system", t.StateFile)}
+			}
+			derived := ipam.AllocateRequest{Pool: p.Pool, Kind: q.Reservation.Kind, Attachment: ipam.AttachmentID{Network: q.Network}, MACPrefix: q.MACPrefix}
 			return t.manager.Claim(ctx, block.Request{Pool: uid, Addresses: q.Addresses, Owner: q.Owner, Fallback: q.Fallback,
-				Reservation: q.Reservation, MAC: derived.MACFor, Awaits: awaits})
+				Reservation: q.Reservation, Standby: q.Standby, MAC: derived.MACFor, Awaits: awaits})
 		}
 	}
 	invalid := func(msg string) error {
@@ -437,6 +443,12 @@ func (t *Task) claim(ctx context.Context, q client.Claim, awaits netip.Addr) err
 		return &block.RetryError{Err: fmt.Errorf("pool %q: %w", q.Pool, err)}
 	}
 	return &block.RetryError{Err: fmt.Errorf("pool %q is not known to this node yet", q.Pool)}
+}
+
+// noteMachines has this node follow the records that name it as their standby from now on, and returns whether node.json says so.
+func (t *Task) noteMachines() (saved bool) {
+	t.State.FollowStandbys()
+	return t.file.update(func(s *State) { s.Machines = true })
 }
 
 // Count implements server.Counter.

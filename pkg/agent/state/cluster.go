@@ -35,7 +35,8 @@ type Cluster struct {
 	ServiceAddresses *datastore.ServiceAddressSet
 	// Controllers are those of the ControllerSet, which only Kubernetes has.
 	Controllers []datastore.Controller
-	// OwnBlocks are the records of the blocks that this node holds; nil until they have been listed.
+	// OwnBlocks are the records of the blocks that this node holds; nil until they have been listed. After
+	// Store.FollowStandbys, those whose standby it is follow. For a moment, a block may be among both.
 	OwnBlocks []datastore.Block
 	// OwnState has the state of this node, if the datastore has one; nil until it has been read.
 	OwnState []datastore.NodeState
@@ -56,6 +57,8 @@ type clusterReader struct {
 
 	cache  *datastore.Cache
 	blocks *poolblocks.Follower
+	// held and asStandby are the lists of the cache that OwnBlocks was made of.
+	held, asStandby []datastore.Block
 	// routedUIDs are those of routedPools when the cache was last synced.
 	routedUIDs []string
 	// The last Topology was made from inputs, and from the blocks in routed, by pool.
@@ -117,7 +120,7 @@ func (r *clusterReader) read() Cluster {
 	slices.SortFunc(status.Invalid, func(a, b *datastore.InvalidObject) int {
 		return cmp.Or(cmp.Compare(a.Kind, b.Kind), cmp.Compare(a.Name, b.Name))
 	})
-	own, _ := r.cache.Blocks(datastore.Selector{Node: r.conf.Node})
+	own := r.ownBlocks(c.OwnBlocks)
 	state, _ := r.cache.NodeStates(datastore.Selector{Name: string(r.conf.Node)})
 	changed := update(&c.CacheStatus, status, clusterParts) | replace(&c.OwnBlocks, own, OwnBlocks) |
 		replace(&c.Pools, pools, Pools) | replace(&c.Networks, networks, Networks) |
@@ -137,6 +140,31 @@ func (r *clusterReader) read() Cluster {
 		return changed
 	})
 	return c
+}
+
+// FollowStandbys has Cluster.OwnBlocks get the blocks whose standby this node is, until the agent ends. That costs a list and a watch,
+// which a node without virtual machines does not need.
+func (s *Store) FollowStandbys() {
+	if !s.wantsStandbys.Swap(true) {
+		s.segmentsChanged.Notify()
+	}
+}
+
+// ownBlocks returns Cluster.OwnBlocks; last if they have not changed.
+func (r *clusterReader) ownBlocks(last []datastore.Block) []datastore.Block {
+	standby := datastore.Selector{Standby: r.conf.Node}
+	if r.wantsStandbys.Load() {
+		r.cache.SelectBlocks("standby", standby)
+	}
+	held, _ := r.cache.Blocks(datastore.Selector{Node: r.conf.Node})
+	asStandby, _ := r.cache.Blocks(standby)
+	if same(held, r.held) && same(asStandby, r.asStandby) {
+		return last
+	}
+	if r.held, r.asStandby = held, asStandby; held == nil {
+		return nil
+	}
+	return append(slices.Clip(held), asStandby...)
 }
 
 // readTopology makes the Topology again if one of its inputs has changed.

@@ -49,6 +49,8 @@ type Store struct {
 	ledgerChanged, segmentsChanged event.Trigger
 	// wantsNodes is set by FollowNodes.
 	wantsNodes atomic.Bool
+	// wantsStandbys: FollowStandbys was called.
+	wantsStandbys atomic.Bool
 	// readingLedger is a lock that can be given up: an older read must not replace a newer one.
 	readingLedger chan struct{}
 

@@ -14,6 +14,7 @@ const PoolLabel = Group + "/pool"
 // +kubebuilder:metadata:annotations={"helm.sh/resource-policy=keep","argocd.argoproj.io/sync-options=Prune=false"}
 // +kubebuilder:selectablefield:JSONPath=`.spec.poolUID`
 // +kubebuilder:selectablefield:JSONPath=`.spec.node`
+// +kubebuilder:selectablefield:JSONPath=`.spec.standby`
 // +kubebuilder:selectablefield:JSONPath=`.spec.owner`
 // +kubebuilder:selectablefield:JSONPath=`.spec.namespace`
 // +kubebuilder:printcolumn:name=Pool,type=string,JSONPath=`.spec.pool`
@@ -21,6 +22,7 @@ const PoolLabel = Group + "/pool"
 // +kubebuilder:printcolumn:name=Node,type=string,JSONPath=`.spec.node`
 // +kubebuilder:printcolumn:name=In use,type=boolean,JSONPath=`.spec.inUse`
 // +kubebuilder:printcolumn:name=Owner,type=string,JSONPath=`.spec.owner`
+// +kubebuilder:printcolumn:name=Standby,type=string,JSONPath=`.spec.standby`,priority=1
 // +kubebuilder:printcolumn:name=Reserved,type=string,JSONPath=`.spec.reservation.interface`,priority=1
 // +kubebuilder:printcolumn:name=MAC,type=string,JSONPath=`.spec.mac`,priority=1
 // +kubebuilder:printcolumn:name=Age,type=date,JSONPath=`.metadata.creationTimestamp`
@@ -45,6 +47,7 @@ type IPBlockList struct {
 //
 // +kubebuilder:validation:XValidation:rule="has(self.node) || has(self.reservation)",fieldPath=".node",reason=FieldValueRequired,message="a block has a node, or is reserved for an owner"
 // +kubebuilder:validation:XValidation:rule="!has(self.reservation) || has(self.owner)",fieldPath=".owner",reason=FieldValueRequired,message="a reservation needs an owner"
+// +kubebuilder:validation:XValidation:rule="!has(self.standby) || has(self.node) && self.node != self.standby && self.?reservation.?instance.hasValue()",fieldPath=".standby",message="a standby needs another node that holds the block for a virtual machine"
 type IPBlockSpec struct {
 	// Pool is the name of the IPPool.
 	Pool Name `json:"pool"`
@@ -59,6 +62,15 @@ type IPBlockSpec struct {
 	// Node that holds the block. A block without one is reserved for its owner.
 	// +optional
 	Node string `json:"node,omitempty"`
+
+	// Standby is the other node of a live migration, on which a pod of the same virtual machine has the address: the target
+	// until the machine runs there, and then the source until its pod has ended. It gets the block when the node releases it.
+	// +optional
+	Standby string `json:"standby,omitempty"`
+
+	// StandbyReleaseRequested is true if the standby was removed from the cluster. If it still runs, it clears the field.
+	// +optional
+	StandbyReleaseRequested bool `json:"standbyReleaseRequested,omitempty"`
 
 	// Ledger is the ID of the node's ledger that claimed the block. After a boot, the node's new ledger adopts the block
 	// before it allocates from it.
@@ -100,7 +112,7 @@ type IPBlockSpec struct {
 type Reservation struct {
 	// Kind of the owner. StatefulSet is an ordinal of a StatefulSet, named as its pod: the controller ends the reservation when
 	// the StatefulSet no longer has that ordinal. Name is the name of a container: it does so after stickyFor of the pool.
-	// +kubebuilder:validation:Enum=StatefulSet;Name
+	// +kubebuilder:validation:Enum=StatefulSet;VirtualMachine;IPAMClaim;Name
 	Kind string `json:"kind"`
 
 	// Interface is the name of the interface in the container.
@@ -110,6 +122,11 @@ type Reservation struct {
 	// MAC that the interface gets, unless it requests or inherits one.
 	// +optional
 	MAC MAC `json:"mac,omitempty"`
+
+	// Instance is the UID of the VirtualMachineInstance that has the address, or had it last. Only its pods may have the
+	// address at the same time.
+	// +optional
+	Instance string `json:"instance,omitempty"`
 
 	// Used is true once a container of the owner has ended that had the address. Before, the owner gets another address if
 	// conflict detection finds this one in use.

@@ -33,11 +33,22 @@ spec:
   validationActions: [Deny]
 {{- end }}
 {{- $namespace := .Release.Namespace }}
-{{- /* A block of the node, or one that is reserved and belongs to no node. Of another node's block, an agent may only request the release. */}}
-{{- $own := "(oldObject == null || oldObject.spec.?node.orValue('') in ['', variables.node]) && (object == null || object.spec.?node.orValue('') in ['', variables.node])" }}
-{{- $request := "variables.sameMetadata && ['pool', 'poolUID', 'cidr', 'node', 'ledger', 'owner', 'namespace', 'inUse', 'mac', 'reservation', 'reservedAt'].all(k, object.spec[?k] == oldObject.spec[?k])" }}
+{{- $oldNode := "oldObject.spec.?node.orValue('')" }}
+{{- $node := "object.spec.?node.orValue('')" }}
+{{- $oldStandby := "oldObject.spec.?standby.orValue('')" }}
+{{- $standby := "object.spec.?standby.orValue('')" }}
+{{- /* A block without a standby: one of the node, or one that is reserved and belongs to no node. */}}
+{{- $own := printf "(oldObject == null || %s in ['', variables.node] && %s == '') && (object == null || %s in ['', variables.node] && %s == '')" $oldNode $oldStandby $node $standby }}
+{{- /* Any other block stays that of its owner, and of the instance of its virtual machine. */}}
+{{- $sameOwner := "variables.sameMetadata && ['pool', 'poolUID', 'cidr', 'owner', 'namespace', 'reservedAt'].all(k, object.spec[?k] == oldObject.spec[?k]) && ['interface', 'instance'].all(k, object.spec.?reservation[?k] == oldObject.spec.?reservation[?k])" }}
+{{- /* Any agent may request its release, and enter or remove its own node as the standby. The schema allows a standby only for a virtual machine. */}}
+{{- $other := printf "['node', 'ledger', 'inUse', 'mac', 'reservation'].all(k, object.spec[?k] == oldObject.spec[?k]) && (%[1]s == %[2]s || %[1]s in ['', variables.node] && %[2]s in ['', variables.node])" $oldStandby $standby }}
+{{- /* The holder keeps the standby, or hands the block to it. The standby may swap the two. */}}
+{{- $holder := printf "%[1]s == variables.node && %[3]s != '' && (%[2]s == %[1]s && %[4]s == %[3]s || %[2]s == %[3]s && %[4]s == '')" $oldNode $node $oldStandby $standby }}
+{{- $swap := printf "%[3]s == variables.node && %[2]s == %[3]s && %[4]s == %[1]s" $oldNode $node $oldStandby $standby }}
 {{- include "underlay.policy" (dict "name" "underlay-blocks" "namespace" $namespace "group" "underlay-cni.github.io" "resources" (list "ipblocks")
-    "expression" (printf "variables.node != '' && (%s || %s)" $own $request) "message" "an agent may change only the blocks of its own node") }}
+    "expression" (printf "variables.node != '' && (%s || %s && (%s || %s || %s))" $own $sameOwner $other $holder $swap)
+    "message" "an agent may change only the blocks of its own node, and has to keep the other node of a live migration") }}
 {{- /* Kubernetes deletes the objects of a node with their owner, unless they have a finalizer. */}}
 {{- $owned := "!has(object.metadata.finalizers) && has(object.metadata.ownerReferences) && object.metadata.ownerReferences.all(r, r.apiVersion == 'v1' && r.kind == 'Node' && r.name == variables.node)" }}
 {{- include "underlay.policy" (dict "name" "underlay-node-objects" "namespace" $namespace "group" "underlay-cni.github.io" "resources" (list "nodeendpoints" "nodestates" "nodestates/status")
