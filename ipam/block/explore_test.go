@@ -74,7 +74,7 @@ const (
 	noWaitForStandby // the holder starts another instance while there is a standby
 	noListStandby    // a node does not list the records that name it as standby
 	noRemoveStandby  // a removed node stays the standby
-	noJoinInRecovery // a standby that recovers replaces the holder
+	noJoinInRecovery // a node that recovers replaces the other node of its machine
 	noTakeOver       // the ledger does not tell that the machine has arrived
 )
 
@@ -463,7 +463,7 @@ func (x *explorer) miswrite(s *world, n int8, r record) record {
 		x.broken == noLeaderHandOver && handsOver && byLeader,
 		x.broken == noKeepHolder && old.standby == me && r.standby == 0 && r.node != me:
 		r.node = 0
-	case x.broken == noJoinInRecovery && h.op.kind == recoverAll && r.standby == me && old.standby != me:
+	case x.broken == noJoinInRecovery && h.op.kind != claimStandby && r.standby == me && old.standby != me:
 		r.node, r.standby = me, 0
 	}
 	return r
@@ -665,7 +665,7 @@ func (s *world) normalize(apart bool) {
 }
 
 const (
-	limit = 200_000 // worlds
+	limit = 10_000_000 // worlds
 
 	twoHolders = "two workloads have the address"
 	notKept    = "an owner that exists has had the address, and the record is not reserved for it"
@@ -764,20 +764,25 @@ func (s *world) isSettled() bool {
 }
 
 // stuck returns a world from which no world can be reached that is a goal; -1 if there is none. samePods: no container starts or ends
-// on the way.
+// on the way, and no ADD begins a claim.
 func (x *explorer) stuck(goal func(*world) bool, samePods bool) int {
-	can, pods := make([]bool, len(x.worlds)), make([][3]int8, len(x.worlds))
+	can, pods, claims := make([]bool, len(x.worlds)), make([][3]int8, len(x.worlds)), make([]uint8, len(x.worlds))
 	for i := range x.worlds {
 		s := &x.worlds[i]
 		if can[i] = goal(s); samePods {
-			pods[i] = [3]int8{s.hosts[0].live, s.hosts[1].live, s.hosts[2].live}
+			for n := range s.hosts {
+				h := &s.hosts[n]
+				if pods[i][n] = h.live; h.op.kind >= claimAny && h.op.kind <= claimRestart {
+					claims[i] |= 1 << n
+				}
+			}
 		}
 	}
 	for changed := true; changed; {
 		changed = false
 		for i := len(can) - 1; i >= 0; i-- {
 			for _, j := range x.fair[x.first[i]:x.first[i+1]] {
-				if !can[i] && can[j] && pods[i] == pods[j] {
+				if !can[i] && can[j] && pods[i] == pods[j] && claims[j]&^claims[i] == 0 {
 					can[i], changed = true, true
 				}
 			}
@@ -878,7 +883,7 @@ func TestExploreFindsMistakes(t *testing.T) {
 		{name: "another instance beside a standby", machine: true, restarts: true, broken: noWaitForStandby},
 		{name: "a standby does not list its records", machine: true, oneWay: true, broken: noListStandby},
 		{name: "a removed node stays the standby", machine: true, oneWay: true, faults: 1, removal: true, knownOff: true, broken: noRemoveStandby},
-		{name: "a standby recovers as the holder", machine: true, oneWay: true, restarts: true, restore: true, broken: noJoinInRecovery},
+		{name: "both nodes recover as the holder", machine: true, oneWay: true, restore: true, broken: noJoinInRecovery},
 		{name: "the standby never takes over", machine: true, oneWay: true, broken: noTakeOver},
 	} {
 		t.Run(r.name, func(t *testing.T) {
