@@ -3,6 +3,7 @@ package e2etest
 import (
 	"encoding/json"
 	"fmt"
+	"net"
 	"net/netip"
 	"strings"
 	"testing"
@@ -153,9 +154,11 @@ func (p *Pod) Attach() *Pod {
 
 // IsActive reports whether the port of a guarded pod sends and receives.
 func (p *Pod) IsActive() (bool, error) {
-	p.T.Helper()
 	id := ipam.AttachmentID{Network: "lan", ContainerID: p.Runtime.ContainerID, IfName: p.Runtime.IfName}
-	end := MustLink(p.T, p.Node.Namespace, link.HostVethName(id.String()))
+	var end *net.Interface
+	if err := p.Node.Do(func() (err error) { end, err = net.InterfaceByName(link.HostVethName(id.String())); return err }); err != nil {
+		return false, err
+	}
 	g, err := guard.Open(p.T.Context(), p.Node.RunDir)
 	if err != nil {
 		return false, err
