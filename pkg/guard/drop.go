@@ -44,7 +44,7 @@ var reasons = [bpfReasonREASONS]Reason{
 	bpfReasonSPOOFED_MAC:     {Name: "spoofed MAC", Advice: "another machine sends with the MAC of this host or of one of its containers"},
 	bpfReasonBACKLOG:         {Name: "backlog", Overload: true, Advice: "the kernel had no room for the copies of broadcasts and multicasts; raise the sysctl " + backlogSysctl},
 	bpfReasonPASSIVE:         {Name: "passive port", Advice: "the virtual machine runs on another node, before or after a live migration"},
-	bpfReasonPOD_OF_MACHINE:  {Name: "pod of a machine", Advice: "the bridge in the pod of a virtual machine has looked for routers or neighbours; the machine is not affected"},
+	bpfReasonPOD_OF_MACHINE:  {Name: "pod of a machine", Advice: "the bridge in the pod of a virtual machine has looked for routers or neighbours, or answered DHCP; the machine is not affected"},
 	bpfReasonTENTATIVE:       {Name: "tentative address", Advice: "guard has yet to find that no other station has the link-local address of the virtual machine, or one has it"},
 }
 

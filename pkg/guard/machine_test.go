@@ -146,7 +146,8 @@ func TestPodOfMachine(t *testing.T) {
 	for _, d := range []datagram{control(unix.IPPROTO_ICMPV6, 28, 143).with("ff02::16", 1), control(unix.IPPROTO_ICMPV6, 8, 133).with("ff02::2", 255), message(7, 9, "")} {
 		machine.sendsFrame(changed(machine.frame(d, true), 11, 9))
 	}
-	if own, forged := machine.dropped(bpfReasonPOD_OF_MACHINE), machine.dropped(bpfReasonSOURCE_MAC); own != 2 || forged != 1 {
+	machine.sendsFrame(changed(changed(machine.frame(dhcp(67, 68, "abcd"), true), 11, 9), 26, 169, 254, 75, 10))
+	if own, forged := machine.dropped(bpfReasonPOD_OF_MACHINE), machine.dropped(bpfReasonSOURCE_MAC); own != 3 || forged != 1 {
 		t.Errorf("%d frames count as those of the pod, and %d as forged", own, forged)
 	}
 }

@@ -14,13 +14,20 @@ func TestStack(t *testing.T) {
 	must(t, err)
 	for name, p := range spec.Programs {
 		frames, calls := framesOf(p.Instructions)
+		var follow func(chain ...string)
+		follow = func(chain ...string) {
+			if len(chain) > 8 {
+				t.Errorf("a chain of %d calls: %v", len(chain), chain)
+			}
+			for _, called := range slices.Compact(slices.Sorted(slices.Values(calls[chain[len(chain)-1]]))) {
+				follow(append(chain, called)...)
+			}
+		}
+		follow(name)
 		var deepest func(function string) (bytes int, chain []string)
 		deepest = func(function string) (bytes int, chain []string) {
 			for _, called := range calls[function] {
 				b, c := deepest(called)
-				if len(c) >= 8 {
-					t.Errorf("%s calls %s", function, c)
-				}
 				if b > bytes {
 					bytes, chain = b, c
 				}

@@ -159,9 +159,10 @@ __noinline enum reason check_port(struct __sk_buff *skb, const struct endpoint *
 	if (!equal_macs(&packet->ethernet.source, endpoint->mac)) {
 		if (passive)
 			return PASSIVE;
-		// The bridge in the pod and its ports send these by themselves. That is no attack.
-		bool of_kernel = is_report(packet) || is_icmpv6(packet, ROUTER_SOLICITATION) || is_icmpv6(packet, NEIGHBOUR_SOLICITATION);
-		return of_kernel && !may_use_further_mac(endpoint, index, &packet->ethernet.source) ? POD_OF_MACHINE : PASS;
+		// The bridge in the pod and its ports send these by themselves, and its DHCP server is in 169.254.0.0/16. That is no attack.
+		bool of_pod = is_report(packet) || is_icmpv6(packet, ROUTER_SOLICITATION) || is_icmpv6(packet, NEIGHBOUR_SOLICITATION) ||
+			      (is_ipv4(&packet->source) && bpf_ntohl(packet->source.words[3]) >> 16 == 0xa9fe);
+		return of_pod && !may_use_further_mac(endpoint, index, &packet->ethernet.source) ? POD_OF_MACHINE : PASS;
 	}
 	packet->announces = is_announcement(skb, packet);
 	if (!passive)

@@ -330,14 +330,6 @@ __noinline bool evades_hook(struct __sk_buff *skb, const struct endpoint *endpoi
 	return !packet->via_host && endpoint->flags & HOST_ACCESS && is_isolated(endpoint, EGRESS) && identity_of(skb, CLUSTER_IPS, &key->remote);
 }
 
-// allowed_direction returns INGRESS or EGRESS if the policies allow a flow that begins in that direction; else -1.
-__noinline int allowed_direction(struct __sk_buff *skb, const struct endpoint *endpoint, const struct flow_key *key)
-{
-	if (may_begin(skb, endpoint, key, 0, INGRESS))
-		return INGRESS;
-	return may_begin(skb, endpoint, key, 0, EGRESS) ? EGRESS : -1;
-}
-
 // adopt is check_first for a TCP segment without SYN on the port of a virtual machine. The connection may have begun on another host,
 // and nothing shows in which direction, so one that the policies allow is enough. Anybody can forge a segment to the machine, so only
 // its own add the flow. That has no revision: its next packet is checked again.
@@ -345,8 +337,8 @@ __noinline enum reason adopt(struct __sk_buff *skb, const struct endpoint *endpo
 {
 	if (!packet || (egress && evades_hook(skb, endpoint, key, packet)))
 		return POLICY;
-	int direction = allowed_direction(skb, endpoint, key);
-	if (direction < 0)
+	__u32 direction = may_begin(skb, endpoint, key, 0, INGRESS) ? INGRESS : EGRESS;
+	if (direction == EGRESS && !may_begin(skb, endpoint, key, 0, EGRESS))
 		return POLICY;
 	return egress && !(packet->type & TCP_RST) ? begin_flow(skb, key, packet, direction | ADOPTED, 0) : PASS;
 }
