@@ -123,11 +123,12 @@ func TestReservedQuota(t *testing.T) {
 	c := e2etest.NewCluster(t, 2)
 	h1, h2 := c.Nodes[0], c.Nodes[1]
 	pool := func(quota int) {
-		c.Apply(lab.Pool("shared", fmt.Sprintf("sticky: true, quota: {perNamespace: %d}, ipv4: {ranges: [{subnet: 198.51.100.0/24}]}", quota)))
+		c.Apply(lab.Pool("shared", fmt.Sprintf(`sticky: true, quota: {perNamespace: %d},
+			ipv4: {ranges: [{subnet: 198.51.100.0/24}]}, ipv6: {ranges: [{subnet: "2001:db8:1::/64"}]}`, quota)))
 	}
 	start := func(h *e2etest.Node, pod string) *e2etest.Attachment {
 		t.Helper()
-		return e2etest.Attach(t, h.Host, h.Name+pod, h.FromPool("shared", nil), podArgs("shop", pod)...)
+		return e2etest.Attach(t, h.Host, h.Name+strings.ReplaceAll(pod, "-", ""), h.FromPool("shared", nil), podArgs("shop", pod)...)
 	}
 	refused := func(h *e2etest.Node) error {
 		_, rt := e2etest.NewContainer(t, h.Host, "refused")
@@ -135,14 +136,14 @@ func TestReservedQuota(t *testing.T) {
 		_, err := h.CNI(e2etest.Ours).Add(t.Context(), h.FromPool("shared", nil), rt)
 		return err
 	}
-	pool(2)
+	pool(4)
 	first := start(h1, "db-0")
 	start(h1, "db-1").Del()
 	first.Del()
 	for _, h := range c.Nodes {
-		e2etest.WantError(t, refused(h), 11, `namespace "shop" has 2 addresses`, "reserved addresses count")
+		e2etest.WantError(t, refused(h), 11, `namespace "shop" has 4 addresses`, "reserved addresses count")
 	}
-	pool(1)
+	pool(2)
 	if again := start(h2, "db-0"); again.Addrs[0] != first.Addrs[0] {
 		t.Errorf("db-0 has %s, and had %s", again.Addrs[0], first.Addrs[0])
 	}
