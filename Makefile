@@ -394,8 +394,22 @@ hyperkube:
 	(cd e2e/kubernetes/hyperkube && go build -buildvcs=false -tags notest,grpcnotrace -ldflags "$$ldflags" -o $(KUBERNETES)/ .)
 	GOBIN=$(KUBERNETES) go install -ldflags '-s -w' helm.sh/helm/v3/cmd/helm@v3.19.5
 
+# COREDNS names a static binary of CoreDNS, which Debian has not.
+.PHONY: coredns
+coredns:
+	@coredns=$(abspath $(or $(COREDNS),$(KUBERNETES)/conda/bin/coredns))
+	if [ -z "$(COREDNS)" ] && [ ! -x $$coredns ] && command -v micromamba >/dev/null; then
+		micromamba create --quiet --yes --prefix $(KUBERNETES)/conda --channel conda-forge coredns
+	fi
+	if [ ! -x $$coredns ]; then
+		echo "the cluster needs CoreDNS: set COREDNS= to the path of a static binary, or install micromamba, which gets one from conda-forge" >&2
+		exit 1
+	fi
+	mkdir -p $(KUBERNETES)
+	ln -sf $$coredns $(KUBERNETES)/coredns
+
 .PHONY: kubernetes
-kubernetes: hyperkube
+kubernetes: coredns hyperkube
 	@(cd e2e/kubernetes/cyclonus && go build -ldflags '-s -w' -o $(KUBERNETES)/ .)
 	(cd e2e/kubernetes/multus && go build -ldflags '-s -w' -o $(KUBERNETES)/ gopkg.in/k8snetworkplumbingwg/multus-cni.v4/cmd/multus)
 	$(MAKE) image ARCHS=$$(go env GOARCH)
@@ -432,7 +446,7 @@ UPSTREAM := $(abspath $(BIN))/upstream
 
 .PHONY: upstream
 upstream: PACKAGES := ca-certificates procps busybox-static containerd crun etcd-server iproute2 iptables nftables bind9-dnsutils conntrack curl netcat-openbsd wget
-upstream: packages hyperkube
+upstream: packages coredns hyperkube
 	@$(call section,build the upstream suites)
 	bash e2e/kubernetes/upstream.sh $(UPSTREAM)
 

@@ -160,6 +160,13 @@ rules:
   - apiGroups: [k8s.cni.cncf.io]
     resources: [ipamclaims/status]
     verbs: [patch]
+  # It writes the endpoints of Services on secondary networks. The admission plugin OwnerReferencesPermissionEnforcement asks for the finalizers.
+  - apiGroups: [discovery.k8s.io]
+    resources: [endpointslices]
+    verbs: [list, watch, create, update, delete]
+  - apiGroups: [""]
+    resources: [services/finalizers]
+    verbs: [update]
   # It publishes the addresses of all Services for the agents, and its own.
   - apiGroups: [""]
     resources: [services]
@@ -572,8 +579,8 @@ spec:
       message: an agent may change only the status and annotations of pods on its own node
 ---
 # Source: underlay/templates/policy.yaml
-# Network policies trust the addresses in the annotation network-status, like those in the status of a pod. So whoever may not write the status may
-# not write the annotation either. Multus and the agents write it with the status.
+# Network policies and Services trust the addresses in the annotation network-status, like those in the status of a pod. So whoever may not write the
+# status may not write the annotation either. Multus and the agents write it with the status.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:

@@ -25,6 +25,7 @@ type story struct {
 var documents = map[string]story{
 	"conf/docs/operations/troubleshooting.md": {elsewhere: "TestTroubleshooting"},
 	"conf/docs/operations/maintenance.md":     {elsewhere: "TestOperations of e2e/agent, and TestRestore"},
+	"conf/docs/guides/kubernetes-services.md": {elsewhere: "TestMultus of e2e/kubernetes"},
 	"README.md": {prepare: func(b *bed) {
 		if err := b.h1.Lab().Switch.IP(b.t.Context(), "addr add 192.0.2.1/24 dev br0"); err != nil {
 			b.t.Fatal(err)

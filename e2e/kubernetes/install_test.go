@@ -116,7 +116,7 @@ func (c *cluster) reach(pods []pod) {
 }
 
 // commands returns the first block of a kind below a line of a document.
-func commands(t *testing.T, document, line, kind string) string {
+func commands(t testing.TB, document, line, kind string) string {
 	t.Helper()
 	text, err := os.ReadFile("../../" + document)
 	if err != nil {
@@ -242,19 +242,24 @@ func TestUninstall(t *testing.T) {
 }
 
 // TestMultus: Multus, installed later, uses the first file for the primary network of pods, and attaches them to the same networks, once. Without
-// the agents, pods start that need no secondary network.
+// the agents, pods start that need no secondary network. Pods have DNS names for their secondary addresses, without Multus and with it.
 func TestMultus(t *testing.T) {
 	c := newCluster(t)
 	c.install()
 	c.createNetwork()
+	names := c.followNamesGuide()
+	names.check(names.killSandbox)
 	c.apply(deployment("before", 2))
 	before := c.running("app=before", 2)
 	for _, n := range c.nodes {
 		c.shell(n, fmt.Sprintf(`
 			cp %s /opt/cni/bin/multus
+			# With the path of a list as its clusterNetwork, Multus 4.2 loses the keys of the plugins, and each first DEL fails.
+			mkdir /run/primary
+			ln -s /etc/cni/net.d/00-underlay.conflist /run/primary/
 			cat >/etc/cni/net.d/multus.new <<-END
 				{"cniVersion": "1.0.0", "name": "multus", "type": "multus", "capabilities": {"portMappings": true},
-				 "kubeconfig": "%s/admin.kubeconfig", "clusterNetwork": "/etc/cni/net.d/00-underlay.conflist"}
+				 "kubeconfig": "%s/admin.kubeconfig", "clusterNetwork": "/run/primary"}
 			END
 			mv /etc/cni/net.d/multus.new /etc/cni/net.d/00-multus.conf`, filepath.Join(*programs, "multus"), c.dir))
 	}
@@ -273,6 +278,7 @@ func TestMultus(t *testing.T) {
 	after := c.running("app=web", 6)
 	c.reach(append(before, after...))
 	c.kubectl("delete", "deployment", "before", "one", "web", "--cascade=foreground", "--timeout=180s")
+	names.check()
 	c.eventually("the addresses are free", func() error {
 		out, err := c.try("get", "ippool", "lan", "-o", "jsonpath={.status.free}")
 		if err == nil && out != "100" {

@@ -1,8 +1,8 @@
 #!/bin/bash
 # Builds what upstream_test.go runs: the suites, and images that stand for theirs. Usage: upstream.sh FOLDER, by `make upstream`.
-# FOLDER/../kubernetes has hyperkube and helm. Runs that use FOLDER at the same time are not disturbed.
+# FOLDER/../kubernetes has hyperkube, helm and coredns. Runs that use FOLDER at the same time are not disturbed.
 set -euo pipefail
-out=$1 top=$PWD
+out=$1 top=$PWD coredns=$1/../kubernetes/coredns
 mkdir -p "$out/images"
 stage=$(mktemp -d "$out/stage.XXXXXX")
 trap 'rm -rf "$stage"' EXIT
@@ -58,7 +58,7 @@ images() (
 	image busybox registry.test/busybox:1 ''
 	# Debian's tools stand for Alpine's.
 	cp "$out"/{agnhost,localhost.crt,localhost.key} "$root/"
-	cp "$COREDNS" "$root/coredns"
+	cp "$coredns" "$root/coredns"
 	for program in bash conntrack curl dig getent ip nc.openbsd nslookup ss wget; do
 		path=$(command -v $program)
 		cp --remove-destination "$path" "$root/bin/${program%.openbsd}"
@@ -68,7 +68,7 @@ images() (
 	echo 'tries = 1' >"$root/etc/wgetrc"
 	echo 'hosts: files dns' >"$root/etc/nsswitch.conf"
 	image agnhost registry.test/agnhost:1 /agnhost
-	"$COREDNS" -version | sed -n 1p >"$out/coredns-version"
+	"$coredns" -version | sed -n 1p >"$out/coredns-version"
 )
 
 underlay() {
@@ -77,21 +77,10 @@ underlay() {
 	echo "$commit" >"$out/commit"
 }
 
-if [ -z "${COREDNS:-}" ]; then
-	COREDNS=$out/conda/bin/coredns
-	if [ ! -x "$COREDNS" ] && command -v micromamba >/dev/null; then
-		micromamba create --quiet --yes --prefix "$out/conda" --channel conda-forge coredns
-	fi
-fi
-if [ ! -x "$COREDNS" ]; then
-	echo "the cluster needs CoreDNS: set COREDNS= to the path of a static binary, or install micromamba, which gets one from conda-forge" >&2
-	exit 1
-fi
-
 ln -sf ../kubernetes/{hyperkube,helm} "$out/"
 commit=$(git -c safe.directory="$top" describe --always --dirty --abbrev=8)
 step suites "$(go version; declare -f suites; cat e2e/kubernetes/{hyperkube,clusterpolicy}/go.mod e2e/kubernetes/{hyperkube/*,clusterpolicy}/*.go)"
-step images "$(declare -f images; cat "$out/suites.sum"; md5sum <"$COREDNS")"
+step images "$(declare -f images; cat "$out/suites.sum"; md5sum <"$coredns")"
 step underlay "$commit $(git -c safe.directory="$top" diff HEAD)"
 go test -c -tags upstream -o "$stage/upstream.test" ./e2e/kubernetes
 mv "$stage/upstream.test" "$out/"

@@ -404,6 +404,8 @@ func TestKubernetesRights(t *testing.T) {
 			"[kubevirt.io] [virtualmachines virtualmachineinstances] [get list watch]",
 			"[k8s.cni.cncf.io] [ipamclaims] [get list watch]",
 			"[k8s.cni.cncf.io] [ipamclaims/status] [patch]",
+			"[discovery.k8s.io] [endpointslices] [list watch create update delete]",
+			"[] [services/finalizers] [update]",
 			"[] [services] [list watch]",
 			"[networking.k8s.io] [servicecidrs] [list watch]",
 			"[underlay-cni.github.io] [serviceaddresssets controllersets] [get list watch create update]",

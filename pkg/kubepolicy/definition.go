@@ -3,6 +3,7 @@ package kubepolicy
 import (
 	"cmp"
 	"encoding/json"
+	"fmt"
 	"strings"
 	"unique"
 
@@ -48,6 +49,21 @@ func DefinitionOf(u *unstructured.Unstructured) *Definition {
 	}
 	return &Definition{ObjectMeta: metav1.ObjectMeta{Namespace: u.GetNamespace(), Name: u.GetName(), ResourceVersion: u.GetResourceVersion()},
 		Config: unique.Make(config), Network: cmp.Or(conf.Name, u.GetName()), Generated: netconf.NetworkOf(u) != ""}
+}
+
+// CheckUse returns an error unless the pods and Services of a namespace may use the definition. They may use those of their own namespace
+// and, as with namespaceIsolation of Multus, of "default". The controller writes those of a Network into each namespace that may use it,
+// so others may not.
+func (d *Definition) CheckUse(namespace string) error {
+	switch {
+	case d.Namespace == namespace, !d.Generated && d.Namespace == metav1.NamespaceDefault:
+		return nil
+	case d.Generated:
+		return fmt.Errorf("network %q is not allowed in the namespace %q; select the namespace in spec.namespaceSelector of the Network, and name %[1]q without a namespace",
+			d.Name, namespace)
+	}
+	return fmt.Errorf("pods in the namespace %q may not use NetworkAttachmentDefinition %q of the namespace %q; copy it to %[1]q, or to %[4]q for all namespaces",
+		namespace, d.Name, d.Namespace, metav1.NamespaceDefault)
 }
 
 // DefinitionKey returns "namespace/name" of a NetworkAttachmentDefinition that an object of a namespace names.

@@ -25,7 +25,9 @@ type Pod struct {
 	policy.Pod
 	Node string
 	// Ended: other pods may have its addresses by now.
-	Ended      bool
+	Ended bool
+	// Outdated: the annotation has other primary addresses than the kubelet, so one of the two is about an earlier sandbox.
+	Outdated   bool
 	Interfaces []Interface
 }
 
@@ -62,6 +64,9 @@ func PodOf(pod *corev1.Pod) Pod {
 	}
 	addresses := 0
 	for _, s := range status[:min(len(status), maxInterfaces)] {
+		if s.Default && len(s.IPs) > 0 && len(p.Addresses) > 0 {
+			p.Outdated = !slices.ContainsFunc(s.IPs, func(ip string) bool { a, _ := parseAddr(ip); return slices.Contains(p.Addresses, a) })
+		}
 		if len(s.Name) > maxName || len(s.Interface) > maxName || s.Default && len(p.Addresses) > 0 {
 			continue
 		}

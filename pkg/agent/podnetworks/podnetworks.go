@@ -82,9 +82,7 @@ func (r *Resolver) PodNetworks(ctx context.Context, pod, uid string) ([]client.P
 	return out, nil
 }
 
-// config returns the configuration in the NetworkAttachmentDefinition that a pod selects. Pods may use those of their own namespace and, as with
-// namespaceIsolation of Multus, of "default". The controller writes those of a Network into each namespace that may use it, so pods of other
-// namespaces may not.
+// config returns the configuration in the NetworkAttachmentDefinition that a pod selects.
 func (r *Resolver) config(ctx context.Context, s nad.NetworkSelectionElement, podNamespace string) (string, error) {
 	namespace, name := s.Namespace, s.Name
 	o, exists, _ := r.Definitions.GetStore().GetByKey(namespace + "/" + name)
@@ -108,22 +106,13 @@ func (r *Resolver) config(ctx context.Context, s nad.NetworkSelectionElement, po
 		}
 		o = kubepolicy.DefinitionOf(found)
 	}
-	definition, network := o.(*kubepolicy.Definition), ""
-	if definition.Generated {
-		network = definition.Name
-	}
-	switch {
-	case network == "" && (namespace == podNamespace || namespace == metav1.NamespaceDefault):
-		return definition.Config.Value(), nil
-	case network == "":
-		return "", fmt.Errorf("pods in the namespace %q may not use NetworkAttachmentDefinition %q of the namespace %q; copy it to %[1]q, or to %[4]q for all namespaces",
-			podNamespace, name, namespace, metav1.NamespaceDefault)
-	case namespace != podNamespace:
-		return "", fmt.Errorf("network %q is not allowed in the namespace %q; add it to spec.namespaces of the Network, and select %[1]q without a namespace", network, podNamespace)
+	definition := o.(*kubepolicy.Definition)
+	if err := definition.CheckUse(podNamespace); err != nil {
+		return "", err
 	}
 	// During an upgrade, the definition may be from a newer controller, with keys that the plugins of this node refuse.
 	for _, n := range r.State.Snapshot().Cluster.Networks {
-		if n.Name == network && (n.VNI() != 0 || !n.HasVNI()) {
+		if definition.Generated && n.Name == definition.Name && (n.VNI() != 0 || !n.HasVNI()) {
 			return string(netconf.Secondary(n)), nil
 		}
 	}

@@ -9,6 +9,7 @@ import (
 	appsv1 "k8s.io/api/apps/v1"
 	coordinationv1 "k8s.io/api/coordination/v1"
 	corev1 "k8s.io/api/core/v1"
+	discoveryv1 "k8s.io/api/discovery/v1"
 	networkingv1 "k8s.io/api/networking/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/runtime"
@@ -39,7 +40,7 @@ type (
 	definitionList = nad.NetworkAttachmentDefinitionList
 )
 
-// Client has typed clients of the resources that the controller uses. The clientset of client-go would link all of the API.
+// Client has typed clients of the resources that the controller uses. The clientset of client-go would link the clients of all.
 type Client struct {
 	pods          resource[*corev1.Pod, *corev1.PodList]
 	nodes         resource[*corev1.Node, *corev1.NodeList]
@@ -50,6 +51,9 @@ type Client struct {
 	events        func(namespace string) resource[*corev1.Event, *corev1.EventList]
 	definitions   func(namespace string) resource[*definition, *definitionList]
 	statefulSets  func(namespace string) resource[*appsv1.StatefulSet, *appsv1.StatefulSetList]
+	// podsOf and endpointSlices are for Services on secondary networks.
+	podsOf         func(namespace string) resource[*corev1.Pod, *corev1.PodList]
+	endpointSlices func(namespace string) resource[*discoveryv1.EndpointSlice, *discoveryv1.EndpointSliceList]
 	// dynamic and metadata are for package kubepolicy.
 	dynamic  dynamic.Interface
 	metadata metadata.Interface
@@ -59,7 +63,7 @@ type Client struct {
 func NewClient(conf *rest.Config) (*Client, error) {
 	scheme := runtime.NewScheme()
 	err := errors.Join(appsv1.AddToScheme(scheme), corev1.AddToScheme(scheme), coordinationv1.AddToScheme(scheme),
-		networkingv1.AddToScheme(scheme), nad.AddToScheme(scheme))
+		discoveryv1.AddToScheme(scheme), networkingv1.AddToScheme(scheme), nad.AddToScheme(scheme))
 	group := func(path string, version schema.GroupVersion) rest.Interface {
 		c := rest.CopyConfig(conf)
 		c.APIPath, c.GroupVersion, c.NegotiatedSerializer = path, &version, serializer.NewCodecFactory(scheme).WithoutConversion()
@@ -69,17 +73,20 @@ func NewClient(conf *rest.Config) (*Client, error) {
 	}
 	core, npwg := group("/api", corev1.SchemeGroupVersion), group("/apis", nad.SchemeGroupVersion)
 	networking, coordination := group("/apis", networkingv1.SchemeGroupVersion), group("/apis", coordinationv1.SchemeGroupVersion)
-	apps := group("/apis", appsv1.SchemeGroupVersion)
+	apps, discovery := group("/apis", appsv1.SchemeGroupVersion), group("/apis", discoveryv1.SchemeGroupVersion)
 	objects, objectsErr := dynamic.NewForConfig(conf)
 	meta, metaErr := metadata.NewForConfig(conf)
 	if err := errors.Join(err, objectsErr, metaErr); err != nil {
 		return nil, fmt.Errorf("kubernetes: %w", err)
 	}
 	codec := runtime.NewParameterCodec(scheme)
+	podsOf := func(namespace string) resource[*corev1.Pod, *corev1.PodList] {
+		return gentype.NewClientWithList("pods", core, codec, namespace, empty[corev1.Pod], empty[corev1.PodList], gentype.PrefersProtobuf[*corev1.Pod]())
+	}
 	return &Client{
 		dynamic: objects, metadata: meta,
 		// The watches of pods and Nodes have most of the bytes that the controller reads.
-		pods: gentype.NewClientWithList("pods", core, codec, "", empty[corev1.Pod], empty[corev1.PodList], gentype.PrefersProtobuf[*corev1.Pod]()),
+		pods: podsOf(metav1.NamespaceAll), podsOf: podsOf,
 		nodes: gentype.NewClientWithList("nodes", core, codec, "", empty[corev1.Node], empty[corev1.NodeList],
 			gentype.PrefersProtobuf[*corev1.Node]()),
 		namespaces: gentype.NewClientWithList("namespaces", core, codec, "", empty[corev1.Namespace], empty[corev1.NamespaceList]),
@@ -91,6 +98,10 @@ func NewClient(conf *rest.Config) (*Client, error) {
 		statefulSets: func(namespace string) resource[*appsv1.StatefulSet, *appsv1.StatefulSetList] {
 			return gentype.NewClientWithList("statefulsets", apps, codec, namespace, empty[appsv1.StatefulSet], empty[appsv1.StatefulSetList],
 				gentype.PrefersProtobuf[*appsv1.StatefulSet]())
+		},
+		endpointSlices: func(namespace string) resource[*discoveryv1.EndpointSlice, *discoveryv1.EndpointSliceList] {
+			return gentype.NewClientWithList("endpointslices", discovery, codec, namespace, empty[discoveryv1.EndpointSlice], empty[discoveryv1.EndpointSliceList],
+				gentype.PrefersProtobuf[*discoveryv1.EndpointSlice]())
 		},
 		events: func(namespace string) resource[*corev1.Event, *corev1.EventList] {
 			return gentype.NewClientWithList("events", core, codec, namespace, empty[corev1.Event], empty[corev1.EventList])
@@ -111,9 +122,20 @@ type object interface {
 
 // newInformer returns an informer that never resyncs.
 func newInformer[T object, L runtime.Object](r resource[T, L], example T) cache.TypedSharedIndexInformer[T] {
+	return newSelectingInformer(r, example, "")
+}
+
+// newSelectingInformer is newInformer for the objects that match a label selector.
+func newSelectingInformer[T object, L runtime.Object](r resource[T, L], example T, selector string) cache.TypedSharedIndexInformer[T] {
 	return cache.NewTypedSharedIndexInformer[T](cache.NewSharedIndexInformer(cache.ToListWatcherWithWatchListSemantics(&cache.ListWatch{
-		ListWithContextFunc:  func(ctx context.Context, o metav1.ListOptions) (runtime.Object, error) { return r.List(ctx, o) },
-		WatchFuncWithContext: r.Watch,
+		ListWithContextFunc: func(ctx context.Context, o metav1.ListOptions) (runtime.Object, error) {
+			o.LabelSelector = selector
+			return r.List(ctx, o)
+		},
+		WatchFuncWithContext: func(ctx context.Context, o metav1.ListOptions) (watch.Interface, error) {
+			o.LabelSelector = selector
+			return r.Watch(ctx, o)
+		},
 	}, r), example, 0, cache.Indexers{}))
 }
 

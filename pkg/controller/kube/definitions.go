@@ -70,6 +70,8 @@ type definitions struct {
 	queue      workqueue.TypedRateLimitingInterface[string]
 	namespaces cache.TypedSharedIndexInformer[*corev1.Namespace]
 	existing   cache.TypedSharedIndexInformer[*definition]
+	// synced is called with the name of a network or a definition that may have changed.
+	synced func(name string)
 
 	mu       sync.Mutex
 	networks map[string]network // nil until SetNetworks is called
@@ -194,6 +196,23 @@ func (d *definitions) Definitions(n datastore.Network) (controller.Definitions, 
 	return r.Definitions, r.version == versionOf(n)
 }
 
+// isKnown reports whether the networks, the namespaces and the definitions were read. The latter may have no resource.
+func (d *definitions) isKnown() bool {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.networks != nil && (d.listed || apierrors.IsNotFound(d.listErr))
+}
+
+// excludes reports whether a network exists, and is not for a namespace.
+func (d *definitions) excludes(network, namespace string) bool {
+	d.mu.Lock()
+	n := d.networks[network]
+	d.mu.Unlock()
+	selector, err := metav1.LabelSelectorAsSelector(n.Spec.NamespaceSelector)
+	o, found, _ := d.namespaces.GetStore().GetByKey(namespace) // a store in memory has no errors
+	return n.Name != "" && err == nil && found && !selector.Matches(labels.Set(o.(*corev1.Namespace).Labels))
+}
+
 // work syncs the next network of the queue. It returns false if the queue has ended.
 func (d *definitions) work(ctx context.Context) bool {
 	name, ended := d.queue.Get()
@@ -201,6 +220,7 @@ func (d *definitions) work(ctx context.Context) bool {
 		return false
 	}
 	defer d.queue.Done(name)
+	defer d.synced(name)
 	d.mu.Lock()
 	n, known, listed, listErr := d.networks[name], d.networks != nil, d.listed, d.listErr
 	d.mu.Unlock()

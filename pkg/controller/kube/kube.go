@@ -1,6 +1,7 @@
 // Package kube is the part of the controller that only Kubernetes has. It keeps a NetworkAttachmentDefinition of each network
 // in the namespaces that the network selects, collects the addresses of Services and those of the pods that policies name,
-// says which Nodes are switched off, and records events. It writes no status but that of IPAMClaims, and the agent does not link it.
+// writes the EndpointSlices of Services on secondary networks, says which Nodes are switched off, and records events.
+// It writes no status but that of IPAMClaims, and the agent does not link it.
 package kube
 
 import (
@@ -30,8 +31,9 @@ type cluster struct {
 	*Nodes
 	*owners
 	*claims
-	changed func()
-	client  *Client
+	changed   func()
+	client    *Client
+	endpoints *endpoints
 
 	broadcaster record.EventBroadcaster
 	recorder    record.EventRecorder
@@ -50,6 +52,7 @@ func New(client *Client, nodes *Nodes, sets *AddressSets, log *slog.Logger) func
 		})
 		c.claims = newClaims(c.owners.ipamClaims, c.definitions, sets, log)
 		c.recorder = c.broadcaster.NewRecorder(runtime.NewScheme(), corev1.EventSource{Component: "underlay-controller"})
+		c.endpoints = newEndpoints(client, log, c.recorder, c.definitions, nodes.informer, c.services)
 		nodes.changed.Store(&changed)
 		return c
 	}
@@ -71,6 +74,7 @@ func (c *cluster) Run(ctx context.Context) {
 	running.Go(func() { c.definitions.run(ctx) })
 	running.Go(func() { c.owners.run(ctx) })
 	running.Go(func() { c.claims.run(ctx) })
+	running.Go(func() { c.endpoints.run(ctx) })
 	running.Wait()
 }
 

@@ -17,9 +17,11 @@ import (
 	appsv1 "k8s.io/api/apps/v1"
 	coordinationv1 "k8s.io/api/coordination/v1"
 	corev1 "k8s.io/api/core/v1"
+	discoveryv1 "k8s.io/api/discovery/v1"
 	networkingv1 "k8s.io/api/networking/v1"
 	apierrors "k8s.io/apimachinery/pkg/api/errors"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/labels"
 	"k8s.io/apimachinery/pkg/runtime"
 	"k8s.io/apimachinery/pkg/runtime/schema"
 	"k8s.io/apimachinery/pkg/runtime/serializer"
@@ -83,12 +85,21 @@ func run(t *testing.T, test func(f *fixture)) {
 		scheme := runtime.NewScheme()
 		f := &fixture{T: t, api: &clienttesting.Fake{}, store: datastore.Client{Backend: datastoretest.NewFake()}}
 		f.must(nil, errors.Join(appsv1.AddToScheme(scheme), corev1.AddToScheme(scheme), coordinationv1.AddToScheme(scheme),
-			networkingv1.AddToScheme(scheme), nad.AddToScheme(scheme)))
+			discoveryv1.AddToScheme(scheme), networkingv1.AddToScheme(scheme), nad.AddToScheme(scheme)))
 		tracker := clienttesting.NewObjectTracker(scheme, serializer.NewCodecFactory(scheme).UniversalDecoder())
 		f.api.AddReactor("*", "*", clienttesting.ObjectReaction(tracker))
 		f.api.AddWatchReactor("*", func(a clienttesting.Action) (bool, watch.Interface, error) {
 			w, err := tracker.Watch(a.GetResource(), a.GetNamespace())
-			return true, w, err
+			if err != nil {
+				return true, nil, err
+			}
+			selector := a.(clienttesting.WatchAction).GetWatchRestrictions().Labels
+			if selector.Empty() {
+				return true, w, nil
+			}
+			return true, watch.Filter(w, func(e watch.Event) (watch.Event, bool) {
+				return e, selector.Matches(labels.Set(e.Object.(metav1.Object).GetLabels()))
+			}), nil
 		})
 		core := corev1.SchemeGroupVersion.WithResource
 		f.Client = &Client{
@@ -102,6 +113,13 @@ func run(t *testing.T, test func(f *fixture)) {
 			statefulSets: func(namespace string) resource[*appsv1.StatefulSet, *appsv1.StatefulSetList] {
 				return newFake(f.api, appsv1.SchemeGroupVersion.WithResource("statefulsets"), "StatefulSet", namespace,
 					func(l *appsv1.StatefulSetList) *[]appsv1.StatefulSet { return &l.Items })
+			},
+			podsOf: func(namespace string) resource[*corev1.Pod, *corev1.PodList] {
+				return newFake(f.api, core("pods"), "Pod", namespace, func(l *corev1.PodList) *[]corev1.Pod { return &l.Items })
+			},
+			endpointSlices: func(namespace string) resource[*discoveryv1.EndpointSlice, *discoveryv1.EndpointSliceList] {
+				return newFake(f.api, discoveryv1.SchemeGroupVersion.WithResource("endpointslices"), "EndpointSlice", namespace,
+					func(l *discoveryv1.EndpointSliceList) *[]discoveryv1.EndpointSlice { return &l.Items })
 			},
 			events: func(namespace string) resource[*corev1.Event, *corev1.EventList] {
 				return newFake(f.api, core("events"), "Event", namespace, func(l *corev1.EventList) *[]corev1.Event { return &l.Items })
@@ -124,7 +142,8 @@ func (f *fixture) must(_ any, err error) {
 	}
 }
 
-func (f *fixture) start() {
+// start starts a controller, which ends with the test at the latest.
+func (f *fixture) start() (stop func()) {
 	log := slog.New(slog.NewTextHandler(f.Output(), nil))
 	nodes := NewNodes(f.Client, f.store.Backend, log)
 	c := controller.New(controller.Config{Backend: f.store.Backend, Log: log, Kubernetes: New(f.Client, nodes, f.sets, log)})
@@ -132,7 +151,9 @@ func (f *fixture) start() {
 	var running sync.WaitGroup
 	running.Go(func() { nodes.Run(ctx) })
 	running.Go(func() { _ = c.Run(ctx, "test", func() time.Duration { return time.Second }) })
-	f.Cleanup(func() { cancel(); running.Wait(); time.Sleep(time.Minute) }) // the recorder ends a moment later
+	stop = func() { cancel(); running.Wait(); time.Sleep(time.Minute) } // the recorder ends a moment later
+	f.Cleanup(stop)
+	return stop
 }
 
 // network writes a network for the namespaces of a team, which works on one node.

@@ -127,13 +127,16 @@ func rankAddresses(services []*corev1.Service) []netip.Addr {
 }
 
 // trimService keeps the addresses that kube-proxy translates, but for the cluster IPs. It ignores headless Services and those of type
-// ExternalName, and leaves a load balancer with ipMode Proxy in the path.
+// ExternalName, and leaves a load balancer with ipMode Proxy in the path. Only Services on secondary networks keep more.
 func trimService(o any) (any, error) {
 	s, ok := o.(*corev1.Service)
 	if !ok {
 		return o, nil
 	}
 	out := &corev1.Service{ObjectMeta: metav1.ObjectMeta{Namespace: s.Namespace, Name: s.Name, UID: s.UID, ResourceVersion: s.ResourceVersion}}
+	if isSecondary(s) {
+		keepForEndpoints(out, s)
+	}
 	if s.Spec.ClusterIP == corev1.ClusterIPNone || s.Spec.Type == corev1.ServiceTypeExternalName {
 		return out, nil
 	}

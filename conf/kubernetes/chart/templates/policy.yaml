@@ -64,8 +64,8 @@ spec:
 {{- include "underlay.policy" (dict "name" "underlay-pods" "namespace" $namespace "group" "" "resources" (list "pods/status")
     "expression" "variables.sameMetadata && object.spec.nodeName == variables.node" "message" "an agent may change only the status and annotations of pods on its own node") }}
 ---
-# Network policies trust the addresses in the annotation network-status, like those in the status of a pod. So whoever may not write the status may
-# not write the annotation either. Multus and the agents write it with the status.
+# Network policies and Services trust the addresses in the annotation network-status, like those in the status of a pod. So whoever may not write the
+# status may not write the annotation either. Multus and the agents write it with the status.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:

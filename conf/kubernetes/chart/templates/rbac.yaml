@@ -224,6 +224,13 @@ rules:
   - apiGroups: [k8s.cni.cncf.io]
     resources: [ipamclaims/status]
     verbs: [patch]
+  # It writes the endpoints of Services on secondary networks. The admission plugin OwnerReferencesPermissionEnforcement asks for the finalizers.
+  - apiGroups: [discovery.k8s.io]
+    resources: [endpointslices]
+    verbs: [list, watch, create, update, delete]
+  - apiGroups: [""]
+    resources: [services/finalizers]
+    verbs: [update]
   # It publishes the addresses of all Services for the agents, and its own.
   - apiGroups: [""]
     resources: [services]
