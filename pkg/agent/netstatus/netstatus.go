@@ -5,10 +5,12 @@ package netstatus
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -34,7 +36,7 @@ type Task struct {
 // Schedule implements state.Task.
 func (t *Task) Schedule() state.Schedule {
 	return state.Schedule{Name: "network status", Failure: "cannot write the network status of all pods",
-		On: state.Pods | state.PoliciesResult | state.CNIConfResult, MinInterval: 100 * time.Millisecond, Resync: 10 * time.Second}
+		On: state.Pods | state.Attachments | state.PoliciesResult | state.CNIConfResult, MinInterval: 100 * time.Millisecond, Resync: 10 * time.Second}
 }
 
 // Start implements state.Starter.
@@ -59,6 +61,12 @@ func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (state.Status, err
 			}
 		}
 	}
+	leased := make(map[string][]ipam.AttachmentRecord)
+	for _, a := range now.Ledger.Attachments {
+		if a.Lease != nil && a.Lease.Address.IsValid() {
+			leased[a.Owner] = append(leased[a.Owner], a)
+		}
+	}
 	var errs []error
 	for _, o := range t.Pods.GetStore().List() {
 		pod := o.(metav1.Object)
@@ -70,6 +78,9 @@ func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (state.Status, err
 			want, err = networkStatus(r)
 		} else if isUnreported && pod.GetAnnotations()[nad.NetworkAttachmentAnnot] == "" && kube.IsOf(pod, a.PodUID, a.Since) {
 			want, err = primaryStatus(a)
+		}
+		if err == nil && len(leased[name]) > 0 {
+			want, err = followLeases(cmp.Or(want, pod.GetAnnotations()[nad.NetworkStatusAnnot]), pod, leased[name])
 		}
 		if want != "" && pod.GetAnnotations()[nad.NetworkStatusAnnot] != want {
 			err = t.Annotate(ctx, pod.GetNamespace(), pod.GetName(), pod.GetUID(), nad.NetworkStatusAnnot, want)
@@ -105,6 +116,35 @@ func primaryStatus(a ipam.AttachmentRecord) (string, error) {
 		status.IPs = append(status.IPs, ip.String())
 	}
 	return encodeStatus([]nad.NetworkStatus{status})
+}
+
+// followLeases takes the address of a lost DHCP lease out of an annotation, and puts it back when the lease is restored: Services and
+// policies must not name it while another machine may have it. Multus may have written the annotation; it stays as it is if it is right.
+func followLeases(text string, pod metav1.Object, leased []ipam.AttachmentRecord) (string, error) {
+	var all []nad.NetworkStatus
+	if json.Unmarshal([]byte(text), &all) != nil {
+		return text, nil // it is not written yet
+	}
+	changed := false
+	for _, a := range leased {
+		i := slices.IndexFunc(all, func(s nad.NetworkStatus) bool { return s.Interface == a.Attachment.IfName })
+		isNewer := func(b ipam.AttachmentRecord) bool {
+			return b.Attachment.IfName == a.Attachment.IfName && b.Since.After(a.Since)
+		}
+		if i < 0 || !kube.IsOf(pod, a.PodUID, a.Since) || slices.ContainsFunc(leased, isNewer) {
+			continue
+		}
+		address := a.Lease.Address.Addr().String()
+		if at := slices.Index(all[i].IPs, address); at >= 0 && !a.Lease.IsBound() {
+			all[i].IPs, changed = slices.Delete(all[i].IPs, at, at+1), true
+		} else if len(all[i].IPs) == 0 && a.Lease.IsBound() {
+			all[i].IPs, changed = []string{address}, true
+		}
+	}
+	if !changed {
+		return text, nil
+	}
+	return encodeStatus(all)
 }
 
 // statusOf describes an attachment in the form of the annotation.

@@ -90,6 +90,38 @@ func TestNewPods(t *testing.T) {
 	}
 }
 
+// TestLostLease: the annotation has a leased address only while the pod has it, whether the agent or Multus has written it.
+func TestLostLease(t *testing.T) {
+	t.Parallel()
+	for _, multus := range []bool{false, true} {
+		task, now := &Task{Client: kubetest.New(t)}, new(state.Snapshot)
+		m := &metav1.PartialObjectMetadata{ObjectMeta: metav1.ObjectMeta{Namespace: "default", Name: "web", UID: "uid", Annotations: map[string]string{
+			nad.NetworkStatusAnnot: `[{"name": "default/lan", "interface": "net1", "ips": ["192.0.2.7"]}]`}}}
+		if err := task.Pods.GetStore().Add(m); err != nil {
+			t.Fatal(err)
+		}
+		writes := 0
+		task.Metadata = patchedPods(task, func(patched *metav1.PartialObjectMetadata) error { m = patched; writes++; return nil })
+		lease := &ipam.Lease{Address: netip.MustParsePrefix("192.0.2.7/24")}
+		now.Ledger.Attachments = []ipam.AttachmentRecord{{Owner: "default/web", PodUID: "uid", Attachment: ipam.AttachmentID{IfName: "net1"}, Lease: lease}}
+		if !multus {
+			writes-- // the agent has another format
+			now.Ledger.Pods = []ipam.PodRecord{{Pod: "default/web", UID: "uid", Interfaces: []ipam.PodInterface{
+				{Network: "default/lan", IfName: "net1", Result: []byte(`{"cniVersion": "1.0.0", "ips": [{"address": "192.0.2.7/24"}]}`)}}}}
+		}
+		for _, tt := range []struct {
+			lost   string
+			writes int
+		}{{"", 0}, {"expired", 1}, {"expired", 1}, {"", 2}, {"", 2}} {
+			lease.Lost = tt.lost
+			_, err := task.Sync(t.Context(), now)
+			if text := m.Annotations[nad.NetworkStatusAnnot]; err != nil || strings.Contains(text, "192.0.2.7") != (tt.lost == "") || writes != tt.writes {
+				t.Errorf("Multus %v, %+v: after %d writes: %s, %v", multus, tt, writes, text, err)
+			}
+		}
+	}
+}
+
 // patchedPods returns a client that patches the pods in the cache of a task, and calls patched for each.
 func patchedPods(task *Task, patched func(*metav1.PartialObjectMetadata) error) metadata.Interface {
 	client := metadatafake.NewSimpleMetadataClient(metadatafake.NewTestScheme())
