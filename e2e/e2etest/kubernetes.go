@@ -37,7 +37,7 @@ func NewClusterWithoutController(t *testing.T, hosts int) (*Cluster, *testutil.A
 	return newKubernetesCluster(t, hosts, false)
 }
 
-func newKubernetesCluster(t *testing.T, hosts int, controller bool) (*Cluster, *testutil.APIServer) {
+func newKubernetesCluster(t *testing.T, hosts int, controller bool, prepare ...func(*testutil.APIServer)) (*Cluster, *testutil.APIServer) {
 	t.Helper()
 	bin, dir := t.TempDir(), t.TempDir()
 	if err := testutil.BuildAPIServer(t.Context(), bin); err != nil {
@@ -55,6 +55,9 @@ func newKubernetesCluster(t *testing.T, hosts int, controller bool) (*Cluster, *
 			api = testutil.NewAPIServer(t, testutil.APIServerConfig{Bin: bin, Dir: dir, IP: "192.0.2.1", CRDs: filepath.Join(root, "conf", "kubernetes", "crds", "underlay.yaml"),
 				Start: func(cmd *exec.Cmd) error { return m.Do(cmd.Start) }})
 			kubeconfig = serveNodes(t, m, dir)
+			for _, f := range prepare {
+				f(api)
+			}
 		}
 		node := fmt.Sprintf(`{"apiVersion": "underlay-test.github.io/v1", "kind": "Node", "metadata": {"name": %q}}`, m.Name)
 		if _, err := api.Request("POST", testutil.APIServerNodesPath, node); err != nil {
@@ -99,9 +102,10 @@ func serveNodes(t *testing.T, m *Node, dir string) string {
 			if rest, ok := strings.CutPrefix(r.Out.URL.Path, "/api/v1/nodes"); ok {
 				r.Out.URL.Path = testutil.APIServerNodesPath + rest
 			}
-			// The pods of NewKubeVirt have no status subresource, and not the apiVersion that the controller needs.
-			if rest, ok := strings.CutPrefix(r.Out.URL.Path, "/api/v1/"); ok && strings.Contains(rest, "pods") && !strings.HasPrefix(r.In.UserAgent(), "underlay-controller") {
-				r.Out.URL.Path = podsPath + strings.TrimSuffix(rest, "/status")
+			// The pods and namespaces of NewKubeVirt have no status subresource, and not the apiVersion that the controller needs.
+			rest, core := strings.CutPrefix(r.Out.URL.Path, "/api/v1/")
+			if core && !strings.HasPrefix(r.In.UserAgent(), "underlay-controller") {
+				r.Out.URL.Path = corePath + strings.TrimSuffix(rest, "/status")
 			}
 		},
 		ModifyResponse: func(r *http.Response) error {

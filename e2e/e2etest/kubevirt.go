@@ -19,8 +19,8 @@ import (
 // MachineInterface is the name that KubeVirt gives the interface of a launcher for a network with the name "red".
 const MachineInterface = "podb1f51a511f1"
 
-// podsPath is where the API server has pods; agents find them under their usual path.
-const podsPath = "/apis/underlay-test.github.io/v1/"
+// corePath is where the API server has pods and namespaces; agents find them under their usual path.
+const corePath = "/apis/underlay-test.github.io/v1/"
 
 // KubeVirt writes the objects that KubeVirt would, in the namespace "ns", and attaches their pods as a runtime would.
 type KubeVirt struct {
@@ -32,7 +32,8 @@ type KubeVirt struct {
 
 // kindPaths has the path of each kind of object.
 var kindPaths = map[string]string{
-	"Pod":                             podsPath + "namespaces/ns/pods",
+	"Pod":                             corePath + "namespaces/ns/pods",
+	"Namespace":                       corePath + "namespaces",
 	"Event":                           "/apis/events.k8s.io/v1/namespaces/ns/events",
 	"IPAMClaim":                       "/apis/k8s.cni.cncf.io/v1alpha1/namespaces/ns/ipamclaims",
 	"VirtualMachine":                  "/apis/kubevirt.io/v1/namespaces/ns/virtualmachines",
@@ -40,21 +41,26 @@ var kindPaths = map[string]string{
 	"VirtualMachineInstanceMigration": "/apis/kubevirt.io/v1/namespaces/ns/virtualmachineinstancemigrations",
 }
 
-// NewKubeVirt adds pods, events, IPAMClaims and the resources of KubeVirt to the API server of a NewKubernetesCluster.
-func NewKubeVirt(t *testing.T, api *testutil.APIServer) *KubeVirt {
+// NewKubeVirt is NewKubernetesCluster with pods, events, IPAMClaims and the resources of KubeVirt.
+func NewKubeVirt(t *testing.T, hosts int) (*Cluster, *KubeVirt) {
 	t.Helper()
+	const definition = `{apiVersion: apiextensions.k8s.io/v1, kind: CustomResourceDefinition,
+		metadata: {name: %[1]s.%[2]s, annotations: {api-approved.kubernetes.io: "unapproved, testing-only"}},
+		spec: {group: %[2]s, scope: %[5]s, names: {kind: %[4]s, plural: %[1]s}, versions: [{name: %[3]s, served: true, storage: true,
+			selectableFields: [{jsonPath: .spec.nodeName}], schema: {openAPIV3Schema: {type: object, x-kubernetes-preserve-unknown-fields: true,
+			properties: {spec: {type: object, x-kubernetes-preserve-unknown-fields: true, properties: {nodeName: {type: string}}}}}}}]}}`
 	var definitions, served []string
 	for kind, path := range kindPaths {
-		parts := strings.Split(path, "/")
-		definitions, served = append(definitions, fmt.Sprintf(`{apiVersion: apiextensions.k8s.io/v1, kind: CustomResourceDefinition,
-			metadata: {name: %[1]s.%[2]s, annotations: {api-approved.kubernetes.io: "unapproved, testing-only"}},
-			spec: {group: %[2]s, scope: Namespaced, names: {kind: %[4]s, plural: %[1]s}, versions: [{name: %[3]s, served: true, storage: true,
-				selectableFields: [{jsonPath: .spec.nodeName}], schema: {openAPIV3Schema: {type: object, x-kubernetes-preserve-unknown-fields: true,
-				properties: {spec: {type: object, x-kubernetes-preserve-unknown-fields: true, properties: {nodeName: {type: string}}}}}}}]}}`,
-			parts[6], parts[2], parts[3], kind)), append(served, path)
+		parts, scope := strings.Split(path, "/"), "Namespaced"
+		if kind == "Namespace" {
+			scope = "Cluster"
+		}
+		definitions, served = append(definitions, fmt.Sprintf(definition, parts[len(parts)-1], parts[2], parts[3], kind, scope)), append(served, path)
 	}
-	api.Define(strings.Join(definitions, "\n---\n"), served...)
-	return &KubeVirt{T: t, API: api}
+	c, api := newKubernetesCluster(t, hosts, true, func(api *testutil.APIServer) { api.Define(strings.Join(definitions, "\n---\n"), served...) })
+	k := &KubeVirt{T: t, API: api}
+	k.Create("Namespace", Keys{"metadata": Keys{"name": "ns"}})
+	return c, k
 }
 
 func (k *KubeVirt) request(method, path, document string) string {

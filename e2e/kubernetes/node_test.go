@@ -123,6 +123,18 @@ func TestRights(t *testing.T) {
 		}
 	}
 
+	const launcher = `--overrides={"metadata": {"ownerReferences": [{"apiVersion": "kubevirt.io/v1", "kind": "VirtualMachineInstance", "name": "db", "uid": "1"}]}}`
+	run := []string{"run", "virt-launcher-db-x", "--dry-run=server", "--image=registry.test/busybox:1", "--labels=kubevirt.io/created-by=1", launcher}
+	c.kubectl(run...)
+	for arg, refused := range map[string]string{
+		"--as=dev": "only those who may update VirtualMachineInstances",
+		"--annotations=underlay-cni.github.io/migration-source-ready={}": "only the agent of the pod's node writes it",
+	} {
+		if out, err := c.try(append(slices.Clone(run), arg)...); err == nil || !strings.Contains(err.Error(), refused) {
+			t.Errorf("a launcher with %s: %s, %v", arg, out, err)
+		}
+	}
+
 	// Agents may patch the status of a pod, but not read it, as kubectl would.
 	pod := func(node string) string {
 		return c.kubectl("get", "pods", "-l", "app=web", "--field-selector=spec.nodeName="+node, "-o", "jsonpath={.items[0].metadata.name}")

@@ -24,9 +24,9 @@ type cluster struct {
 
 func newCluster(t *testing.T) *cluster {
 	t.Helper()
-	nodes, api := e2etest.NewKubernetesCluster(t, 2)
+	nodes, k := e2etest.NewKubeVirt(t, 2)
 	nodes.Apply(e2etest.ClusterPool)
-	c := &cluster{Cluster: nodes, KubeVirt: e2etest.NewKubeVirt(t, api), t: t, h1: nodes.Nodes[0], h2: nodes.Nodes[1]}
+	c := &cluster{Cluster: nodes, KubeVirt: k, t: t, h1: nodes.Nodes[0], h2: nodes.Nodes[1]}
 	c.conf = c.h1.FromPool("tenants", keys{"guard": true, "allowPersistentIPs": true})
 	return c
 }
@@ -76,7 +76,7 @@ func (c *cluster) wantRefused(p *e2etest.Pod, text string) {
 	if events := p.Node.Ctl("event", "list"); !strings.Contains(events, text) {
 		c.t.Errorf("the events of the agent lack %q:\n%s", text, events)
 	}
-	e2etest.Eventually(c.t, "an event on "+p.Name, func() bool { return strings.Contains(c.List("Event"), `"name":"`+p.Name+`"`) })
+	e2etest.Eventually(c.t, "an event on "+p.Name, func() bool { return strings.Contains(c.List("Event"), `"`+p.Name+`"`) })
 	p.End()
 }
 
@@ -84,7 +84,7 @@ func (c *cluster) wantRefused(p *e2etest.Pod, text string) {
 func TestMigration(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t)
-	peer := e2etest.Attach(t, c.h2.Host, "peer", c.conf).Station
+	peer := c.NewPod(c.h2, "peer", c.conf, nil, nil).Attach().Station
 	vm := c.NewInstance("db", nil)
 	first := vm.Start(c.h1, c.conf, nil)
 	// KubeVirt gives the guest the next hop of the first route as its gateway.
@@ -149,7 +149,8 @@ func TestMigration(t *testing.T) {
 func TestOwners(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t)
-	c.Create("VirtualMachine", keys{"metadata": keys{"name": "db"}})
+	c.Create("VirtualMachine", keys{"metadata": keys{"name": "db"},
+		"spec": keys{"template": keys{"spec": keys{"networks": []keys{{"name": "red", "multus": keys{"networkName": "lan"}}}}}}})
 	vm := c.NewInstance("db", keys{"network.kubevirt.io/addresses": `{"red": ["192.0.2.177"]}`})
 	c.wantRefused(vm.Launcher(c.h1, c.h1.FromPool("tenants", nil), nil), "set guard in the network")
 	first := vm.Start(c.h1, c.conf, nil)

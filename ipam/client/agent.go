@@ -73,6 +73,8 @@ type Claim struct {
 	Pool string `json:"pool"`
 	// Addresses that were explicitly requested.
 	Addresses []netip.Addr `json:"addresses,omitempty"`
+	// Pod that the claim is for, namespace/name, if that is not the Owner. It gets the event about a failure.
+	Pod string `json:"pod,omitempty"`
 	// Owner of the container.
 	Owner string `json:"owner,omitempty"`
 	// Reservation has Kind and Interface, and for a virtual machine Instance, if the addresses are to be reserved for Owner.

@@ -183,6 +183,9 @@ func (c *Client) claimFor(ctx context.Context, req ipam.AllocateRequest, why *ip
 	if why.Reserve {
 		q.Owner, q.Reservation = req.Name, ipam.Reservation{Kind: kind, Interface: req.Attachment.IfName}
 		q.Reservation.Instance, q.Standby = req.Machine.UID, req.Machine.Standby
+		if req.Name != req.Owner {
+			q.Pod = req.Owner
+		}
 		q.Network, q.MACPrefix = req.Attachment.Network, req.MACPrefix
 	}
 	return c.claim(ctx, q)

@@ -18,6 +18,8 @@ type Interface struct {
 	// AllowsClaims is the key allowPersistentIPs. HasClusterPool: the addresses come from one.
 	AllowsClaims   bool `json:"allowsClaims,omitempty"`
 	HasClusterPool bool `json:"hasClusterPool,omitempty"`
+	// DerivesMAC: the plugin was asked for no MAC.
+	DerivesMAC bool `json:"derivesMAC,omitempty"`
 	// NoMachine and NoMigration say why the network cannot serve a virtual machine, or the target of a migration, and what to
 	// change; "" if it can. The agent refuses such a pod with these words.
 	NoMachine   string `json:"noMachine,omitempty"`

@@ -213,7 +213,11 @@ func (c *call) add(ctx context.Context) (res *current.Result, err error) {
 		return nil, err
 	}
 	fault.Point("attachment.up")
+	return a.finish(ctx)
+}
 
+// finish has the last steps of an attempt. The undos of the earlier ones cover them.
+func (a *attempt) finish(ctx context.Context) (*current.Result, error) {
 	// Prepare the host, then add addresses, neighbours and routes in the container.
 	hostAddrOf, err := a.chooseHostAddresses()
 	if err != nil {

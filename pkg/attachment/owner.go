@@ -19,7 +19,7 @@ func (c *call) askOwner(ctx context.Context) (err error) {
 		return nil
 	}
 	i := client.Interface{Pod: client.Pod{Name: c.req.Args.Owner, UID: c.req.Args.PodUID}, Name: c.req.IfName, Network: c.Name,
-		AllowsClaims: c.AllowPersistentIPs, HasClusterPool: c.ipam.ClusterPool != ""}
+		AllowsClaims: c.AllowPersistentIPs, HasClusterPool: c.ipam.ClusterPool != "", DerivesMAC: c.requestedMAC == nil}
 	switch {
 	case c.PluginLinkType.Kind() != "macvlan":
 		i.NoMachine = "an ipvlan link has the MAC of its parent, and a guest needs its own; use macvlan with guard, or the binding masquerade"

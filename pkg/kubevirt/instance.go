@@ -30,6 +30,7 @@ type Instance struct {
 // Interface is a network card of the guest, in the Network of the same name.
 type Interface struct {
 	Name         string    `json:"name"`
+	MACAddress   string    `json:"macAddress"`
 	Masquerade   *struct{} `json:"masquerade"`
 	PasstBinding *struct{} `json:"passtBinding"`
 	// Binding is a binding plugin.

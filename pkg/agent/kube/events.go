@@ -97,7 +97,7 @@ type reporter struct {
 func (r reporter) Claim(ctx context.Context, q client.Claim) error {
 	err := r.next.Claim(ctx, q)
 	if err != nil {
-		go r.claimFailed(context.WithoutCancel(ctx), q.Owner, err)
+		go r.claimFailed(context.WithoutCancel(ctx), cmp.Or(q.Pod, q.Owner), err)
 	}
 	return err
 }

@@ -38,6 +38,9 @@ func (r *Resolver) machineOwner(ctx context.Context, pod metav1.Object, i client
 	if !found || card.IsTranslated() {
 		return client.Owner{}, pod, nil
 	}
+	if i.NoMachine == "" && card.MACAddress != "" && i.DerivesMAC { // guard would drop all that the guest sends
+		i.NoMachine = `its macAddress has not reached the plugin; add "capabilities": {"mac": true} to the NetworkAttachmentDefinition, or remove macAddress`
+	}
 	if i.NoMachine != "" {
 		return client.Owner{}, nil, refusef("network %q cannot serve the virtual machine %s: %s", i.Network, vmi.Name, i.NoMachine)
 	}

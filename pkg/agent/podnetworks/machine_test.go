@@ -94,6 +94,7 @@ func TestOwner(t *testing.T) {
 		"starts elsewhere":      {objects: []object{launcher, starting, silent}, want: "virt-launcher-db-s already", refused: true},
 		"no label":              {objects: []object{launcher.with("created-by", "other"), starting}, want: "is no launcher", refused: true},
 		"unfit network":         {objects: []object{launcher, starting}, change: func(i *client.Interface) { i.NoMachine = "set guard" }, want: "set guard", refused: true},
+		"lost MAC":              {objects: []object{launcher, starting.with("bridge", "macAddress: x, bridge")}, change: func(i *client.Interface) { i.DerivesMAC = true }, want: "capabilities", refused: true},
 		"unfit IPAM":            {objects: []object{target, running, migration, source}, change: func(i *client.Interface) { i.NoMigration = "use a pool" }, want: "use a pool", refused: true},
 		"target without owner":  {objects: []object{target.with("controller: true", "controller: false")}, want: "controls it", refused: true},
 		"no migration":          {objects: []object{target, running, source}, want: "not under way", refused: true},
