@@ -140,8 +140,12 @@ func (t *Task) start(ctx context.Context, a ipam.AttachmentRecord, last *attempt
 	last.next = time.Time{}
 	t.running.Go(func() {
 		defer t.wake()
+		beforeT2 := time.Now().Before(a.Lease.Rebind)
 		err := t.maintain(ctx, a.Attachment)
 		next := time.Now().Add(pause(a.Lease, err))
+		if beforeT2 && !time.Now().Before(a.Lease.Rebind) { // only its own server was asked so far
+			next = time.Now()
+		}
 		if errors.Is(err, errPassive) || errors.Is(err, ledger.ErrNoLink) || errors.Is(err, ledger.ErrChanged) {
 			err = nil // not a problem of the lease
 		}
