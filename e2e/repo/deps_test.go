@@ -38,7 +38,7 @@ var layers = []struct {
 	{"pkg/kubevirt", []string{"ipam"}, "the names and objects of KubeVirt, without I/O"},
 	{"pkg/informer", nil, "client-go without all types of the API"},
 	{"pkg/agent/api", []string{"ipam/datastore"}, "a client for other programs, which links nothing of the agent"},
-	{"pkg/underlayctl", []string{"pkg/agent/policy", "ipam", "ipam/block", "ipam/client", "ipam/datastore", "ipam/ledger", "pkg/agent", "pkg/agent/api", "pkg/apis/admission", "pkg/guard", "pkg/link", "pkg/netns", "pkg/rtnl", "pkg/vxlan"},
+	{"pkg/underlayctl", []string{"pkg/agent/policy", "ipam", "ipam/block", "ipam/client", "ipam/datastore", "ipam/ledger", "pkg/agent", "pkg/agent/api", "pkg/apis/admission", "pkg/dhcp", "pkg/guard", "pkg/link", "pkg/netns", "pkg/rtnl", "pkg/vxlan"},
 		"it reads the ledger, the datastore that underlayd.json names, and the kernel; it releases the blocks of a removed node as the agent does"},
 	{"pkg/attachment", []string{"ipam", "ipam/client", "ipam/ledger", "pkg/acd", "pkg/cni", "pkg/dhcp", "pkg/guard", "pkg/link", "pkg/netns", "pkg/rtnl"},
 		"attachments need IPAM and the kernel packages, and no plugin"},

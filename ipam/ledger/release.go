@@ -137,6 +137,9 @@ func (l *Ledger) ReleaseAddress(ctx context.Context, r ipam.AddressRecord) error
 		}
 		next := have
 		next.Addresses = slices.DeleteFunc(slices.Clone(have.Addresses), func(b netip.Addr) bool { return a == b })
+		if have.Lease != nil {
+			next.Lease = &ipam.Lease{} // nothing is left to renew
+		}
 		return errors.Join(t.releaseAddress(have, r, ipam.ReleaseRequest{}), t.setAttachment(have, next))
 	})
 }

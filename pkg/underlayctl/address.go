@@ -14,6 +14,7 @@ import (
 	"github.com/underlay-cni/underlay/ipam/client"
 	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/ipam/ledger"
+	"github.com/underlay-cni/underlay/pkg/dhcp"
 )
 
 func (a *app) addressGroup() *cobra.Command {
@@ -23,9 +24,13 @@ func (a *app) addressGroup() *cobra.Command {
 func (a *app) addressList() *cobra.Command {
 	var pool, state, network string
 	c := &cobra.Command{
-		Use:     "list",
-		Short:   "List the addresses that are not free",
-		Long:    "List the addresses of this node that are not free. For the reservations of a cluster pool, see: underlayctl block list",
+		Use:   "list",
+		Short: "List the addresses that are not free",
+		Long: `List the addresses of this node that are not free. For the reservations of a cluster
+pool, see: underlayctl block list
+
+For an address from a DHCP server, POOL is its network and UNTIL the end of its lease;
+-o wide adds the server.`,
 		Example: "  underlayctl address list --pool lan --state allocated",
 		Args:    cobra.ExactArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -38,17 +43,37 @@ func (a *app) addressList() *cobra.Command {
 			if err != nil {
 				return err
 			}
-			records, now := []ipam.AddressRecord{}, time.Now()
-			for _, r := range all {
-				if !r.Expired(now) && (pool == "" || r.Pool == pool) && (state == "" || string(r.ShownState()) == state) && (network == "" || r.Attachment.Network == network) {
-					r.State = r.ShownState()
-					records = append(records, r)
+			attachments, err := client.Host().Attachments(cmd.Context(), network)
+			if err != nil {
+				return err
+			}
+			servers := make(map[ipam.AttachmentID]netip.Addr)
+			for _, at := range attachments {
+				if at.Lease.IsBound() {
+					servers[at.Attachment] = at.Lease.Server
 				}
 			}
-			return a.print(cmd, records, func(t *table) {
-				t.Row("ADDRESS", "POOL", "STATE", "CONTAINER", "IFNAME", "MAC", "OWNER", "SINCE", "UNTIL")
-				for _, r := range records {
-					t.Row(r.Address, r.Pool, r.State, shortID(r.Attachment.ContainerID), r.Attachment.IfName, r.MAC, shortID(r.Owner), r.Since, r.Until)
+			views, now := []addressView{}, time.Now()
+			for _, r := range all {
+				if !r.Expired(now) && (pool == "" || r.Pool == pool) && (state == "" || string(r.ShownState()) == state) && (network == "" || r.Attachment.Network == network) {
+					v := addressView{AddressRecord: r}
+					if v.State = r.ShownState(); !r.LeaseEnd.IsZero() {
+						v.Server = servers[r.Attachment]
+					}
+					views = append(views, v)
+				}
+			}
+			return a.print(cmd, views, func(t *table) {
+				row := func(cells ...any) {
+					if a.output != asWide {
+						cells = cells[:len(cells)-1]
+					}
+					t.Row(cells...)
+				}
+				row("ADDRESS", "POOL", "STATE", "CONTAINER", "IFNAME", "MAC", "OWNER", "SINCE", "UNTIL", "DHCP SERVER")
+				for _, v := range views {
+					row(v.Address, v.Pool, v.State, shortID(v.Attachment.ContainerID), v.Attachment.IfName, v.MAC, shortID(v.Owner), v.Since,
+						cmp.Or(v.LeaseEnd, v.Until), v.Server)
 				}
 			})
 		},
@@ -68,6 +93,8 @@ type addressView struct {
 	Runtime   string `json:"runtime,omitempty"`
 	// Node that has the address, if it is not this one.
 	Node datastore.NodeID `json:"node,omitempty"`
+	// Server is the DHCP server that has leased it.
+	Server netip.Addr `json:"server,omitzero"`
 }
 
 func (a *app) addressShow() *cobra.Command {
@@ -112,6 +139,8 @@ func (a *app) addressShow() *cobra.Command {
 				}
 				t.Field("Since", v.Since)
 				t.Field("Until", v.Until)
+				t.Field("Lease ends", v.LeaseEnd)
+				t.Field("DHCP server", v.Server)
 			})
 		},
 	}
@@ -163,7 +192,9 @@ func (a *app) findAddress(cmd *cobra.Command, pool string, addr netip.Addr) (v a
 	if err != nil {
 		return v, true, err
 	}
-	v.Netns, v.Runtime = at.Netns, at.Runtime
+	if v.Netns, v.Runtime = at.Netns, at.Runtime; at.Lease.IsBound() {
+		v.Server = at.Lease.Server
+	}
 	gone, _, err := ledger.FindMissing([]ipam.AttachmentRecord{at})
 	v.NetnsGone = gone[at.Attachment]
 	return v, true, err
@@ -300,7 +331,8 @@ func (a *app) addressRelease() *cobra.Command {
 		Short: "Release addresses of containers that are gone, or end a cooldown, quarantine or reservation",
 		Long: `Release addresses of containers that are gone, which then go through the cooldown
 of their pool, or end the cooldown or quarantine of others, which are free at once.
-The command also ends the reservation of an address that no container has.`,
+The command also ends the reservation of an address that no container has. An address
+from a DHCP server goes back to the server; that of a virtual machine stays leased to it.`,
 		Example: "  underlayctl address release 192.0.2.10",
 		Args:    cobra.MinimumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -341,8 +373,12 @@ func (a *app) release(cmd *cobra.Command, pool string, addr netip.Addr, force bo
 	if err != nil {
 		return v.AddressRecord, err
 	}
-	if v.State == ipam.Allocated && !v.NetnsGone && !force {
+	leased := !v.LeaseEnd.IsZero()
+	if v.State == ipam.Allocated && !v.NetnsGone && (!force || leased) {
 		err := fmt.Errorf("address %s is %s, whose namespace %s exists", addr, v.Description(), v.Netns.Path)
+		if leased {
+			return v.AddressRecord, withHint(err, "stop the container, which gives the lease back to the DHCP server; --force does not apply to a lease")
+		}
 		return v.AddressRecord, withHint(err, "stop the container, which releases the address; with --force others get it while the container uses it")
 	}
 	if v.State == ipam.Cooldown && v.Reservation.Instance != "" { // the ledger would free it under the pod of another node
@@ -352,6 +388,16 @@ func (a *app) release(cmd *cobra.Command, pool string, addr netip.Addr, force bo
 	}
 	l := client.Host()
 	defer l.Notify()
+	if leased {
+		at, _, _, err := l.Attachment(cmd.Context(), v.Attachment)
+		if err == nil {
+			err = l.ReleaseAddress(cmd.Context(), v.AddressRecord)
+		}
+		if err == nil {
+			err = dhcp.Release(at)
+		}
+		return v.AddressRecord, err
+	}
 	if err := l.ReleaseAddress(cmd.Context(), v.AddressRecord); err != nil || v.State != ipam.Cooldown || v.PoolUID == "" || v.Reservation.IsZero() {
 		return v.AddressRecord, err
 	}

@@ -1,6 +1,7 @@
 package underlayctl
 
 import (
+	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -27,6 +28,22 @@ type statusView struct {
 	Problems    []api.Problem  `json:"problems,omitempty"`
 	Attachments int            `json:"attachments"`
 	Addresses   map[string]int `json:"addresses"`
+	// Leases counts those of DHCP servers. FirstLeaseEnd is when the first one ends unless it is renewed.
+	Leases        int       `json:"leases,omitempty"`
+	FirstLeaseEnd time.Time `json:"firstLeaseEnd,omitzero"`
+}
+
+func (v *statusView) countLeases(ctx context.Context) error {
+	all, err := client.Host().Attachments(ctx, "")
+	for _, r := range all {
+		if !r.Lease.IsBound() {
+			continue
+		}
+		if v.Leases++; v.Leases == 1 || r.Lease.End.Before(v.FirstLeaseEnd) {
+			v.FirstLeaseEnd = r.Lease.End
+		}
+	}
+	return err
 }
 
 func (a *app) statusCommand() *cobra.Command {
@@ -38,8 +55,8 @@ and how far it is with the routes of each network.
 
 The exit status is 1 if there is a problem, such as a duplicate address, an etcd member
 that does not answer, or a network policy without effect; a notice does not count. It is
-also 1 if the ledger cannot be used and, on a host with a datastore, if the agent does
-not answer or cannot reach the datastore.`,
+also 1 if the ledger cannot be used and, on a host with a datastore or DHCP leases, if
+the agent does not answer or cannot reach the datastore.`,
 		Example: "  underlayctl status",
 		Args:    cobra.ExactArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -49,6 +66,9 @@ not answer or cannot reach the datastore.`,
 				return err
 			}
 			v.Attachments, v.Addresses = info.Attachments, info.Addresses
+			if err := v.countLeases(cmd.Context()); err != nil {
+				return err
+			}
 			if v.Problems, err = a.guardProblems(cmd.Context()); err != nil {
 				return err
 			}
@@ -67,6 +87,8 @@ not answer or cannot reach the datastore.`,
 			switch {
 			case v.Status != nil && v.Datastore != "":
 				return fmt.Errorf("the datastore cannot be reached: %s", v.Datastore)
+			case v.Status == nil && v.Leases > 0:
+				return fmt.Errorf("without the agent, no DHCP lease is renewed: a container loses its address at %s", cell(v.FirstLeaseEnd))
 			case v.Status == nil && a.conf.Datastore != nil:
 				return errors.New("without the agent, this node claims no addresses of cluster pools")
 			case len(problems) > 0:
@@ -99,6 +121,9 @@ func (v statusView) print(t *table) {
 	t.Field("Attachments", v.Attachments)
 	t.Field("Addresses", fmt.Sprintf("%d allocated, %d in cooldown, %d reserved, %d quarantined",
 		v.Addresses["allocated"], v.Addresses["cooldown"], v.Addresses["reserved"], v.Addresses["quarantined"]))
+	if v.Leases > 0 {
+		t.Field("DHCP leases", fmt.Sprintf("%d; the first ends at %s", v.Leases, cell(v.FirstLeaseEnd)))
+	}
 	if v.Status == nil {
 		return
 	}

@@ -3,6 +3,7 @@ package underlayctl
 import (
 	"errors"
 	"fmt"
+	"net"
 	"net/netip"
 	"slices"
 	"strings"
@@ -120,7 +121,19 @@ func (v attachmentView) print(t *table) {
 		if r.Gateway.IsValid() {
 			text += " via " + r.Gateway.String()
 		}
-		t.Field("Address", fmt.Sprintf("%s of pool %s", text, r.Pool))
+		if v.Lease == nil {
+			text += " of pool " + r.Pool
+		}
+		t.Field("Address", text)
+	}
+	if l := v.Lease; l.IsBound() {
+		t.Field("Lease", fmt.Sprintf("from %s until %s, to be renewed at %s", l.Server, cell(l.End), cell(l.Renew)))
+	} else if l != nil && l.Lost != "" {
+		t.Field("Lease", fmt.Sprintf("%s is lost: %s", l.Address.Addr(), l.Lost))
+	}
+	if v.Lease != nil && v.Lease.Client.Provide != nil {
+		t.Field("Client identifier", net.HardwareAddr(v.Lease.Client.Provide[ipam.OptionClientID])) // as servers print it
+		t.Field("Host name", string(v.Lease.Client.Provide[ipam.OptionHostName]))
 	}
 	t.Field("MAC", v.MAC)
 	t.Field("Owner", v.Owner)
@@ -202,7 +215,7 @@ func linkProblem(all []rtnl.Link, name string) (problem string) {
 }
 
 // containerUsage describes the argument CONTAINER.
-const containerUsage = "CONTAINER is the beginning of its ID, or a pod as NAMESPACE/NAME."
+const containerUsage = "CONTAINER is the beginning of its ID, a pod as NAMESPACE/NAME, or the OWNER of its lease."
 
 // errUnknownContainer is returned for a container without attachments.
 var errUnknownContainer = errors.New("the ledger has no attachment")
@@ -229,7 +242,7 @@ func (a *app) attachmentsOf(cmd *cobra.Command, id, ifName string) ([]ipam.Attac
 		return nil, err
 	}
 	match := func(r ipam.AttachmentRecord) int {
-		if r.Owner == id {
+		if r.Owner == id || r.Lease != nil && r.Lease.Client.Owner == id {
 			return 3
 		}
 		return matchesID(r.Attachment.ContainerID, id)

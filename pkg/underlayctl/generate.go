@@ -90,6 +90,7 @@ type pluginConf struct {
 type ipamConf struct {
 	Type   string        `json:"type"`
 	Pool   string        `json:"pool,omitempty"`
+	DHCP   *struct{}     `json:"dhcp,omitempty"`
 	Ranges [][]rangeConf `json:"ranges,omitempty"`
 	Routes []routeConf   `json:"routes,omitzero"` // an empty list: none of the pool's
 	Sticky bool          `json:"sticky,omitempty"`
@@ -110,9 +111,9 @@ type routeConf struct {
 func (a *app) generateFor(r runtimeConf) *cobra.Command {
 	var p pluginConf
 	var ip4, ip6 rangeConf
-	var install bool
+	var install, useDHCP bool
 	cmd := &cobra.Command{
-		Use:     r.name + " NAME --master INTERFACE --subnet PREFIX | --pool POOL",
+		Use:     r.name + " NAME --master INTERFACE --subnet PREFIX | --pool POOL | --dhcp",
 		Aliases: r.aliases,
 		Short:   "Generate a macvlan or ipvlan network for " + strings.Join(append([]string{r.name}, r.aliases...), ", "),
 		Long: "Print a macvlan or ipvlan network configuration for " + r.name + ` to stdout,
@@ -134,6 +135,9 @@ runtime support; with containerd 2, set it to 1.1.0 for STATUS.`,
 					return err
 				}
 				p.Type = cmp.Or(installed, r.prefix+p.Type)
+			}
+			if useDHCP {
+				p.IPAM.DHCP = &struct{}{}
 			}
 			l := netConfList{CNIVersion: confVersion, Name: args[0], DisableGC: true, Plugins: []pluginConf{p}}
 			if err := l.complete(ip4, ip6); err != nil {
@@ -172,6 +176,7 @@ runtime support; with containerd 2, set it to 1.1.0 for STATUS.`,
 	f.BoolVar(&p.HostAccess, "host-access", false, "let this host and its containers reach each other (needs mode or flag bridge)")
 	f.BoolVar(&p.Guard, "guard", false, "let containers send only with their own addresses, and apply network policies")
 	f.StringVar(&p.IPAM.Pool, "pool", "", "`name` of a cluster pool, instead of a subnet")
+	f.BoolVar(&useDHCP, "dhcp", false, "get an IPv4 address from a DHCP server, instead of a subnet")
 	ip4.flags(f, "", "", "192.0.2.0/24")
 	ip6.flags(f, "ip6-", "IPv6: ", "2001:db8::/64")
 	if r.file != nil {
@@ -316,6 +321,9 @@ func (p *pluginConf) notes() (notes []string) {
 			notes = append(notes, fmt.Sprintf("it allocates all addresses of %s: if a DHCP server or another host allocates some of them, use --range-start and --range-end", r.Subnet))
 		}
 	}
+	if p.IPAM.DHCP != nil {
+		notes = append(notes, "the agent gets and renews the leases, so underlayd has to run")
+	}
 	device := p.Master
 	if p.VLAN != 0 {
 		device = fmt.Sprintf("VLAN %d of %s", p.VLAN, p.Master)
@@ -395,8 +403,10 @@ func (l *netConfList) check() error {
 		return fmt.Errorf("--master: %q is not an interface name", p.Master)
 	}
 	switch {
-	case len(p.IPAM.Ranges) == 0 && p.IPAM.Pool == "":
-		return fmt.Errorf("--subnet or --pool is required")
+	case p.IPAM.DHCP != nil && (len(p.IPAM.Ranges) > 0 || p.IPAM.Pool != ""):
+		return fmt.Errorf("--dhcp: cannot be combined with a subnet or --pool: the server chooses the address")
+	case p.IPAM.DHCP == nil && len(p.IPAM.Ranges) == 0 && p.IPAM.Pool == "":
+		return fmt.Errorf("--subnet, --pool or --dhcp is required")
 	case len(p.IPAM.Ranges) > 0 && p.IPAM.Pool != "":
 		return fmt.Errorf("--subnet: cannot be combined with --pool: the ranges of pool %q are in the datastore", p.IPAM.Pool)
 	case p.VLAN < 0 || p.VLAN > 4094:
@@ -447,6 +457,8 @@ func (p *pluginConf) completeIpvlan() error {
 		return fmt.Errorf("--mode: %q is none of l2, l3, l3s", p.Mode)
 	case !link.IsIpvlanFlag(p.Flag):
 		return fmt.Errorf("--flag: %q is none of bridge, private, vepa", p.Flag)
+	case p.IPAM.DHCP != nil && p.layer3():
+		return fmt.Errorf("--dhcp: in mode %s, no DHCP server hears the containers; use l2", p.Mode)
 	case p.Guard && p.Mode != link.ModeL2:
 		return fmt.Errorf("--guard: not supported with mode %s; use l2", p.Mode)
 	case p.HostAccess && p.Flag != link.FlagBridge:
@@ -489,7 +501,7 @@ func printNetAttachDef(w io.Writer, l netConfList, _ string) (notes []string, er
 	p.IPAM.Routes = nil
 	if p.IPAM.Pool != "" {
 		p.IPAM.Routes = []routeConf{}
-	} else {
+	} else if p.IPAM.DHCP == nil {
 		p.IPAM.Sticky = true
 		notes = append(notes, "every node allocates the same addresses: if several nodes run such pods, use a cluster pool (--pool)")
 	}

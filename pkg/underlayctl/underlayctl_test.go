@@ -43,7 +43,7 @@ func TestMain(m *testing.M) {
 	})
 }
 
-// TestScripts runs underlayctl. `fill` creates a ledger, `etcd` starts a datastore, and
+// TestScripts runs underlayctl. `fill` creates a ledger, `lease` one with DHCP leases, `etcd` starts a datastore, and
 // `seed` adds a node with blocks there, and `invalid` a node, a network and a pool whose records are invalid. `agent` serves the API of an agent; its argument
 // is the reason why the agent does not reach the datastore. `status` writes that of the pool lan.
 func TestScripts(t *testing.T) {
@@ -62,8 +62,9 @@ func TestScripts(t *testing.T) {
 			return os.WriteFile(filepath.Join(dir, "underlayd.json"), []byte(`{"node":"n1"}`), 0o600)
 		},
 		Cmds: map[string]func(*testscript.TestScript, bool, []string){
-			"fill": func(ts *testscript.TestScript, _ bool, _ []string) { ts.Check(fill(ts.Getenv("STATE"))) },
-			"etcd": func(ts *testscript.TestScript, _ bool, _ []string) { ts.Check(startEtcd(ts)) },
+			"fill":  func(ts *testscript.TestScript, _ bool, _ []string) { ts.Check(fill(ts.Getenv("STATE"))) },
+			"lease": func(ts *testscript.TestScript, _ bool, _ []string) { ts.Check(fillLeases(ts.Getenv("STATE"))) },
+			"etcd":  func(ts *testscript.TestScript, _ bool, _ []string) { ts.Check(startEtcd(ts)) },
 			"agent": func(ts *testscript.TestScript, _ bool, args []string) {
 				ts.Check(startAPI(ts, strings.Join(args, " ")))
 			},
@@ -258,6 +259,24 @@ func fill(dir string) error {
 		add("db0", "eth0", lan, ipam.SharedResources{}), add("api", "eth0", lan, ipam.SharedResources{}), add("job", "eth0", lan, ipam.SharedResources{}),
 		del("db0"), del("api", ipam.Conflict{Address: netip.MustParseAddr("192.0.2.12"), Reason: "answered by 02:00:00:00:00:99"}),
 	)
+}
+
+// fillLeases creates a ledger in which the container web has a lease, and db has lost one.
+func fillLeases(dir string) error {
+	ctx, now := context.Background(), time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)
+	l := ledger.New(ledger.Options{RunDir: dir + "/run", AuditLog: dir + "/audit.jsonl", Now: func() time.Time { return now },
+		Discover: func() ([]ipam.DiscoveredAttachment, error) { return nil, nil }})
+	add := func(name, address, lost string) error {
+		a, err := l.Allocate(ctx, ipam.AllocateRequest{Attachment: ipam.AttachmentID{Network: "office", ContainerID: name, IfName: "eth0"},
+			Leased: true, Netns: ledger.NetnsRefAt("/proc/self/ns/net")})
+		if err != nil {
+			return err
+		}
+		return l.SetLease(ctx, a.Record, &ipam.Lease{Address: netip.MustParsePrefix(address), Server: netip.MustParseAddr("192.0.2.53"),
+			Renew: now.Add(time.Hour), End: now.Add(2 * time.Hour), Lost: lost, Client: ipam.DHCPClient{Owner: name, MAC: "02:00:00:00:00:01",
+				Provide: map[uint8][]byte{ipam.OptionClientID: []byte("\x00" + name), ipam.OptionHostName: []byte(name)}}})
+	}
+	return errors.Join(add("web", "192.0.2.100/24", ""), add("db", "192.0.2.101/24", "it has expired"))
 }
 
 // TestAddressInPools: if two pools have an address, commands need --pool, and use the one that it names.
