@@ -312,6 +312,12 @@ test-linearizability: root packages ## one owner for each address, under kills, 
 	@$(call section,linearizability of a cluster)
 	HISTORY_FOR=$(or $(DURATION),10m) HISTORY_SEED=$(SEED) HISTORY_LOGS=$(abspath $(LOGS)) go test -count=1 -timeout 3h -v -run TestHistory ./e2e/linearizability
 
+.PHONY: test-dhcp
+test-dhcp: PACKAGES := ca-certificates procps iproute2 $(DHCP_SERVERS)
+test-dhcp: root packages ## leases of dnsmasq and Kea last for ten minutes while the agent is killed, beside those of the reference daemon
+	@$(call section,DHCP leases under restarts)
+	go test -count=1 -timeout 30m -v -run TestRestarts ./e2e/dhcp -full
+
 .PHONY: chaos
 chaos: PACKAGES := ca-certificates iproute2 nftables etcd-server
 chaos: root packages ## the fault campaign: three hosts, all plugins, every fault (DURATION=30m, SEED=, FAULT=name, LOGS=folder)
