@@ -8,6 +8,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/underlay-cni/underlay/e2e/e2etest"
 )
 
 // story is what a test adds to a document: the environment that the document assumes, and
@@ -66,6 +68,22 @@ var documents = map[string]story{
 			b.attaches("shop")
 			b.attaches("front")
 		},
+	}},
+	"conf/docs/guides/dhcp.md": {prepare: func(b *bed) {
+		b.h1.install()
+		b.h1.do("install -D -t /usr/local/lib/systemd/system conf/packaging/systemd/underlayd.service")
+		all := blocks(b.t, "conf/docs/guides/dhcp.md")
+		reservation := all[slices.IndexFunc(all, func(k block) bool { return k.kind == "text" })].text
+		e2etest.StartDnsmasq(b.t, b.h2.Namespace, "dhcp-range=192.0.2.100,192.0.2.199", strings.TrimSpace(reservation))
+	}, before: map[string]func(*bed){
+		"# underlayctl address list -o wide": func(b *bed) {
+			b.h1.do("ip netns add web; CNI_ARGS='IgnoreUnknown=1;NERDCTL_CNI_DHCP_HOSTNAME=web' cnitool add office /run/netns/web")
+		},
+	}, after: func(b *bed) {
+		b.h1.do("cnitool del office /run/netns/web")
+		if list := b.h1.do("underlayctl address list"); missing([]string{"192.0.2.50/24 office cooldown ..."}, list) != "" {
+			b.t.Errorf("after the DEL:\n%s", list)
+		}
 	}},
 	// TestBGPDaemons of e2e/bgp has routers.
 	"conf/docs/guides/bgp.md": {prepare: func(b *bed) {

@@ -294,7 +294,8 @@ func TestMultus(t *testing.T) {
 	c.kubectl("rollout", "status", "deployment/other", "--timeout=60s")
 }
 
-// TestSelection: the annotation may choose the address, the MAC, the interface and the default route.
+// TestSelection: the annotation may choose the address, the MAC, the interface and the default route. Or a DHCP server
+// chooses the address.
 func TestSelection(t *testing.T) {
 	c := newCluster(t)
 	c.install()
@@ -312,6 +313,7 @@ func TestSelection(t *testing.T) {
 	if strings.Count(out, "default") != 1 {
 		t.Errorf("default routes:\n%s", out)
 	}
+	c.checkDHCP(t)
 }
 
 // TestPoolAnnotation: a pod, or its namespace, chooses a pool. One that cannot be used is named in an event of the pod.

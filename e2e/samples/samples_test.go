@@ -3,6 +3,7 @@ package samples_test
 import (
 	"fmt"
 	"io/fs"
+	"net/netip"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -217,8 +218,18 @@ func eachExample(t *testing.T, do func(*testing.T, string)) {
 
 // sampleHost returns a host with the interfaces of the samples. If the configuration
 // needs a cluster, the host has an agent, and the pools and networks of the samples.
+// For DHCP, it has an agent, and a neighbour is the server.
 func sampleHost(t *testing.T, conf string) *lab.Host {
 	t.Helper()
+	if regexp.MustCompile(`"dhcp": *\{`).MatchString(conf) {
+		c := e2etest.NewCluster(t, 1, func(m *e2etest.Node) { m.Configure(e2etest.Keys{"datastore": nil}) })
+		server, err := c.Nodes[0].Lab.AddHost(t.Context(), "h2", netip.MustParsePrefix("192.0.2.2/24"))
+		if err != nil {
+			t.Fatal(err)
+		}
+		e2etest.StartDnsmasq(t, server.Namespace, "dhcp-range=192.0.2.100,192.0.2.199", "no-ping")
+		return c.Nodes[0].Host
+	}
 	if !regexp.MustCompile(`"(pool|tenant|network)": *"`).MatchString(conf) {
 		return e2etest.OneHost(t)
 	}
