@@ -670,6 +670,7 @@ const (
 	twoHolders = "two workloads have the address"
 	notKept    = "an owner that exists has had the address, and the record is not reserved for it"
 	lost       = "there is an owner that can never get the address on node"
+	unnamed    = "a pod of the machine has the address on a node that the record does not name"
 	unsettled  = "while the same containers run, the record never comes to name their nodes, with that of the machine as the holder"
 )
 
@@ -711,6 +712,12 @@ func (x *explorer) explore() (string, int) {
 		}
 		if s.promised != 0 && (s.record.owner != s.promised || s.record.reserved == notReserved) {
 			return notKept, i
+		}
+		// That is what any other workload waits for, so it need not be in each exploration.
+		for n := range s.hosts {
+			if x.broken == none && s.phase != restored && s.hosts[n].instance != 0 && !s.record.names(n) {
+				return unnamed, i
+			}
 		}
 		if len(x.worlds) > limit {
 			return "too many worlds", i
