@@ -39,7 +39,7 @@ type BlockOnNode struct {
 	Reservation Reservation
 	// Role of the address, for a block of one address.
 	Role Role
-	// Released: the address is in cooldown because its container has ended. It is not only kept for an ADD.
+	// Released: the pod of a virtual machine has ended here, so the address is not kept for an ADD.
 	Released bool
 }
 

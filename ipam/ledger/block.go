@@ -270,7 +270,7 @@ func addUse(b *ipam.BlockOnNode, r ipam.AddressRecord) {
 	}
 	if b.CIDR.IsSingleIP() && r.State != ipam.Quarantined {
 		b.Owner, b.Reservation = r.Owner, r.Reservation
-		b.Released = r.State == ipam.Cooldown && r.Attachment != ipam.AttachmentID{}
+		b.Released = r.State == ipam.Cooldown && r.Reservation.Instance != "" && r.Attachment != ipam.AttachmentID{}
 		if r.State == ipam.Allocated {
 			b.MAC, b.Role = r.MAC, r.Role
 		}

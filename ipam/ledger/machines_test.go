@@ -3,6 +3,7 @@ package ledger
 import (
 	"errors"
 	"io/fs"
+	"net/netip"
 	"os"
 	"testing"
 
@@ -19,6 +20,7 @@ func TestRebuildMachine(t *testing.T) {
 	machine := ipam.Machine{Name: "ns/db", UID: "u1", Migration: "m1", Standby: true}
 	a, err := s.try("vm", func(r *ipam.AllocateRequest) {
 		r.Machine, r.Owner, r.PodUID, r.MAC = machine, "ns/virt-launcher-db-x", "p1", "02:00:00:00:00:77"
+		r.Addresses = []netip.Addr{netip.MustParseAddr("10.0.0.10")} // a local pool gives a standby no other
 	})
 	must(t, err)
 	want := a.Record

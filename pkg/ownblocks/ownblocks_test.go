@@ -11,13 +11,14 @@ import (
 	"testing"
 	"time"
 
+	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/ipam/datastore/datastoretest"
 	"github.com/underlay-cni/underlay/pkg/ownblocks"
 	"github.com/underlay-cni/underlay/pkg/stream/streamtest"
 )
 
-var own = datastore.Selector{Node: "n1"}
+var own, standby = datastore.Selector{Node: "n1"}, datastore.Selector{Standby: "n1"}
 
 // counted counts the watches of the node's blocks that are open, and their lists.
 type counted struct {
@@ -33,7 +34,7 @@ func (c *counted) List(ctx context.Context, kind datastore.Kind, s datastore.Sel
 }
 
 func (c *counted) Watch(ctx context.Context, kind datastore.Kind, s datastore.Selector, after int64, f func([]datastore.Event, int64) error) error {
-	if s == own {
+	if s == own || s == standby {
 		c.watches.Add(1)
 		defer c.watches.Add(-1)
 	}
@@ -120,5 +121,39 @@ func TestSources(t *testing.T) {
 	change()
 	if n := direct.lists.Load(); n != 1 {
 		t.Errorf("%d lists", n)
+	}
+}
+
+// TestStandby: a controller also serves the blocks whose standby a node is, apart from those that it holds.
+func TestStandby(t *testing.T) {
+	t.Parallel()
+	db := datastoretest.NewFake()
+	store, direct := datastore.Client{Backend: db}, &counted{Backend: db}
+	server, client := streamtest.NewServer(t), streamtest.NewClient(t, "n1")
+	all, cache := datastore.NewCache(db), datastore.NewCache(ownblocks.NewBackend(direct, "n1", client))
+	ownblocks.Serve(server.Server, all)
+	cache.SelectBlocks("test", own, standby)
+	b, err := store.CreateBlock(t.Context(), datastore.BlockSpec{Pool: "u", PoolName: "lan", CIDR: netip.MustParsePrefix("10.0.0.1/32"), Node: "n2",
+		Owner: "ns/vm/db", Reservation: ipam.Reservation{Kind: ipam.OwnerVirtualMachine, Interface: "net1", Instance: "one"}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	go all.Run(t.Context())
+	go cache.Run(t.Context())
+	eventually(t, "watched", func() bool { return direct.watches.Load() == 2 })
+	eventually(t, "read by the controller", func() bool { blocks, _ := all.Blocks(datastore.Selector{}); return len(blocks) == 1 })
+	streamtest.Introduce(client, "n1", server)
+	eventually(t, "served", func() bool { return direct.watches.Load() == 0 })
+	for _, nodes := range [][2]datastore.NodeID{{"n2", "n1"}, {"n1", "n2"}, {"n2", "n1"}, {"n2", ""}} {
+		b.Node, b.Standby = nodes[0], nodes[1]
+		if b, err = store.UpdateBlock(t.Context(), b); err != nil {
+			t.Fatal(err)
+		}
+		for i, s := range []datastore.Selector{own, standby} {
+			eventually(t, fmt.Sprint(nodes, " in ", s), func() bool {
+				got, _ := cache.Blocks(s)
+				return nodes[i] == "n1" && slices.Equal(got, []datastore.Block{b}) || nodes[i] != "n1" && len(got) == 0
+			})
+		}
 	}
 }
