@@ -41,8 +41,9 @@ type DHCPClient struct {
 	// that are asked for.
 	Provide map[uint8][]byte `json:"provide"`
 	Request []int            `json:"request,omitempty"`
-	// Routes of the configuration.
-	Routes []Route `json:"routes,omitempty"`
+	// Routes of the configuration. NoRoutes: it has an empty list, so those of the server are ignored.
+	Routes   []Route `json:"routes,omitempty"`
+	NoRoutes bool    `json:"noRoutes,omitempty"`
 	// Requested is the only address that is acceptable; zero for any.
 	Requested netip.Addr `json:"requested,omitzero"`
 	// Index and MAC of the link. KubeVirt changes its name and its MAC; the guest has this one.

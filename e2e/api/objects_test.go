@@ -244,6 +244,11 @@ var invalid = numbered(1+len(valid), []object{
 	network(ipvlan+`ipvlan: {parent: eth1}, guard: {allowedMACs: ["52:54:00:12:34:56"]}`, "spec.guard.allowedMACs:"),
 	network(segment+`guard: {allowedMACs: ["01:00:5e:00:00:01"]}`, "spec.guard.allowedMACs[0]:"),
 	network(hostgw+`guard: {allowedEtherTypes: ["0x88cc"]}`, "spec.guard.allowedEtherTypes:"),
+	network("type: Macvlan, macvlan: {parent: eth1}, ipam: {dhcp: {request: [{option: routers}], provide: [{option: '77', value: a}]}}", ""),
+	network("type: Macvlan, macvlan: {parent: eth1}, ipam: {pool: lan, dhcp: {}}", "spec.ipam:"),
+	network("type: Macvlan, macvlan: {parent: eth1}, ipam: {dhcp: {provide: [{option: '53'}]}}", "spec.ipam.dhcp.provide[0].option:"),
+	network("type: Macvlan, macvlan: {parent: eth1}, ipam: {dhcp: {request: [{option: '255'}]}}", "spec.ipam.dhcp.request[0].option:"),
+	network("type: HostGW, ipam: {dhcp: {}}", "spec.ipam.dhcp:"),
 	network(segment+"guard: {allowedEtherTypes: [lldp]}", "spec.guard.allowedEtherTypes[0]:"),
 	network(segment+`guard: {allowedEtherTypes: ["0x8100"]}`, "spec.guard.allowedEtherTypes[0]:"),
 

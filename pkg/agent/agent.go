@@ -82,6 +82,7 @@ type agent struct {
 	plugins server.Plugins
 	api     server.APIConfig
 	servers []*service
+	leases  *leases.Task
 	// controller is nil on plain hosts.
 	controller *stream.Client
 }
@@ -132,7 +133,7 @@ func Run(ctx context.Context, c config.Config, pluginDir string, log *slog.Logge
 		err = a.addClusterTasks(backend)
 	}
 	if err == nil && c.Datastore != nil && c.Datastore.Kubernetes != nil {
-		err = a.addKubernetesTasks(&policies)
+		err = a.addKubernetesTasks(backend, &policies)
 	}
 	if err != nil {
 		return err
@@ -160,8 +161,8 @@ func (a *agent) addHostTasks() enforcer.Config {
 		garbage.Containerd = inventory
 	}
 	joined := segments.New(segments.Config{Node: a.Node, Hostname: a.Hostname, Ledger: a.ledger, Log: a.log, Registry: a.metrics})
-	dhcp := leases.New(leases.Config{Ledger: a.ledger, Events: a.events, Registry: a.metrics})
-	a.api.Endpoints, a.plugins.Leases = joined.Endpoints, dhcp
+	a.leases = leases.New(leases.Config{Ledger: a.ledger, Events: a.events, Registry: a.metrics})
+	a.api.Endpoints, a.plugins.Leases = joined.Endpoints, a.leases
 	a.state.Add(
 		gc.New(garbage),
 		conflicts.New(conflicts.Config{State: a.state, Ledger: a.ledger, Log: a.log, Events: a.events, Registry: a.metrics,
@@ -169,7 +170,7 @@ func (a *agent) addHostTasks() enforcer.Config {
 		hostaccess.New(a.ledger, a.log),
 		containers.Task{Ledger: a.ledger, Log: a.log},
 		joined,
-		dhcp,
+		a.leases,
 	)
 	if len(a.Interfaces) > 0 {
 		a.state.Add(altnames.Task{Interfaces: a.Interfaces, Log: a.log})
@@ -223,7 +224,7 @@ func (a *agent) addClusterTasks(backend datastore.Backend) error {
 }
 
 // addKubernetesTasks adds the tasks of a node of Kubernetes, and makes the cluster the source of policies.
-func (a *agent) addKubernetesTasks(policies *enforcer.Config) error {
+func (a *agent) addKubernetesTasks(backend datastore.Backend, policies *enforcer.Config) error {
 	k := a.Datastore.Kubernetes
 	rest, err := k.REST()
 	if err != nil {
@@ -244,6 +245,7 @@ func (a *agent) addKubernetesTasks(policies *enforcer.Config) error {
 	a.state.Add(&migrations.Task{Client: cluster, Ledger: a.ledger, State: a.state, Events: a.events, Open: migrations.OpenGuard})
 	a.plugins.Pods = &podnetworks.Resolver{Client: cluster, State: a.state, Events: a.events, PrimaryNetwork: a.PrimaryNetwork}
 	a.plugins.Claimer = cluster.WithEvents(a.plugins.Claimer)
+	a.leases.Source = leases.SourceIn(cluster, datastore.Client{Backend: backend})
 	a.api.Translations = cluster.Translations
 	policies.OnDemand = true
 	policies.Watch = func(ctx context.Context, changed func()) enforcer.Source {

@@ -44,7 +44,11 @@ func (a *attempt) acquireLease(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	c, err := a.req.DHCPClient(a.ipam, a.req.DHCPIdentity(a.Name, a.allocation.Record.Machine, a.requestedMAC), a.ips)
+	machine, mac := a.allocation.Record.Machine, a.requestedMAC
+	if !machine.IsZero() { // as its guest would, so that an imported machine keeps its lease
+		mac = a.linkMAC
+	}
+	c, err := a.req.DHCPClient(a.ipam, a.req.DHCPIdentity(a.Name, machine, mac), a.ips)
 	if err != nil {
 		return err
 	}
@@ -52,6 +56,9 @@ func (a *attempt) acquireLease(ctx context.Context) error {
 		return err
 	}
 	c.Index, c.MAC, c.SharesMAC, c.ConflictDetection = a.index, a.linkMAC.String(), a.PluginLinkType.sharesMAC(), a.detection
+	if machine.Standby { // for the time after the switch-over
+		c.ConflictDetection = a.ConflictDetection
+	}
 	if !a.LinkInContainer {
 		c.Parent = a.lower.Name
 	}

@@ -12,7 +12,7 @@ import (
 )
 
 // DHCPIdentity returns who asks for a lease on a network: a virtual machine, unless that is zero, else the pod or the container.
-// mac is the MAC that was requested; nil for none.
+// mac, unless it is nil, identifies it to the server.
 func (r *Request) DHCPIdentity(network string, machine ipam.Machine, mac net.HardwareAddr) ipam.DHCPIdentity {
 	who := ipam.DHCPIdentity{Owner: r.ContainerName(), Name: cmp.Or(r.Args.Name, r.ContainerName()), MAC: mac}
 	owner := r.Args.Owner
@@ -34,7 +34,7 @@ func (r *Request) DHCPIdentity(network string, machine ipam.Machine, mac net.Har
 // DHCPClient returns the client of a configuration with ipam.dhcp, without what depends on its link.
 func (r *Request) DHCPClient(conf ipam.Config, who ipam.DHCPIdentity, ips []RequestedIP) (ipam.DHCPClient, error) {
 	c, err := conf.DHCP.Client(who, argPairs())
-	c.Routes = conf.Routes
+	c.Routes, c.NoRoutes = conf.Routes, conf.Routes != nil && len(conf.Routes) == 0
 	for i, ip := range ips {
 		if i > 0 || !ip.Addr.Is4() {
 			return c, ConfigErrorf("%s: %s: a DHCP server gives an interface one IPv4 address, and no other", ip.Path, ip.Addr)

@@ -104,10 +104,10 @@ func linkKeys(n datastore.Network) keys {
 	if s.ConflictDetection == v1alpha1.ConflictDetectionDisabled {
 		link["conflictDetection"] = "off"
 	}
-	if n.Pool() != "" {
-		link["ipam"] = keys{"type": "underlay", "pool": n.Pool(), "poolAnnotation": true}
-	} else if s.IPAM != nil {
+	if s.IPAM != nil && s.IPAM.DHCP != nil {
 		link["ipam"] = keys{"type": "underlay", "dhcp": s.IPAM.DHCP}
+	} else if n.Pool() != "" {
+		link["ipam"] = keys{"type": "underlay", "pool": n.Pool(), "poolAnnotation": true}
 	}
 	return link
 }

@@ -29,6 +29,8 @@ func TestConfiguration(t *testing.T) {
 			"{type: underlay-macvlan, " + link + "master: eth1, mode: vepa}"},
 		{"macvlan with its node", "type: Macvlan, ipam: {pool: p}, macvlan: {parent: eth1, vlan: 7, hostAccess: true, services: {extraRanges: [10.96.0.0/16]}, acceptRA: true}",
 			"{type: underlay-macvlan, " + link + "master: eth1, vlan: 7, hostAccess: true, services: true, acceptRA: true, " + ipam + "}"},
+		{"DHCP", "type: Macvlan, ipam: {dhcp: {request: [{option: '42'}], provide: [{option: user-class, value: a}]}}",
+			"{type: underlay-macvlan, " + link + "ipam: {type: underlay, dhcp: {request: [{option: '42'}], provide: [{option: user-class, value: a}]}}}"},
 		{"macvlan source", "type: Macvlan, macvlan: {mode: Source, sourceMACs: ['02:00:00:00:00:01'], bcQueueLen: 9}",
 			"{type: underlay-macvlan, " + link + "mode: source, sourceMACs: ['02:00:00:00:00:01'], bcqueuelen: 9}"},
 		{"macvlan passthru", "type: Macvlan, macvlan: {mode: Passthru, noPromisc: true}",

@@ -61,7 +61,7 @@ func (t Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status, 
 			out.Again = min(left, cmp.Or(out.Again, left))
 			continue
 		}
-		if s.withServices[a.Attachment.Network] && !a.Derived.ReachesHost && a.Derived.Parent != "" && a.PoolUID != "" {
+		if s.withServices[a.Attachment.Network] && !a.Derived.ReachesHost && a.Derived.Parent != "" && isOfNetwork(a) {
 			withoutHost[a.Attachment.Network]++
 		}
 		if s.hasOldGateway(a) {

@@ -75,7 +75,7 @@ func (s *sources) wanted(a ipam.AttachmentRecord) ipam.Derived {
 	// A network that is not ready may lack its list only for that reason. A configuration with a local pool is not that of a
 	// Network, whatever its name is, unless it has asked for Services.
 	revision := s.ledger.Services[network]
-	if (revision != "" || s.ledger.Networks[network].Ready) && (a.PoolUID != "" || d.Services != "") && len(addrs) > 0 {
+	if (revision != "" || s.ledger.Networks[network].Ready) && (isOfNetwork(a) || d.Services != "") && len(addrs) > 0 {
 		d.Services = revision
 	}
 	if d.Services != "" {
@@ -85,6 +85,11 @@ func (s *sources) wanted(a ipam.AttachmentRecord) ipam.Derived {
 		d.HostAddresses = hostAddresses(d.HostAddresses, addrs)
 	}
 	return d
+}
+
+// isOfNetwork reports whether the Network with the name of an attachment's configuration applies to it.
+func isOfNetwork(a ipam.AttachmentRecord) bool {
+	return a.PoolUID != "" || a.Lease != nil && a.NetworkRevision != ""
 }
 
 // hasOldGateway reports whether the range of one of the container's addresses has another gateway than at the ADD.

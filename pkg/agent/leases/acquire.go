@@ -41,6 +41,15 @@ func (t *Task) Acquire(ctx context.Context, q client.LeaseRequest) (l *ipam.Leas
 	}
 	asking, cancel := context.WithTimeout(ctx, t.timeout)
 	defer cancel()
+	if a.Machine.Standby {
+		if l, err = t.inherit(asking, a); err != nil {
+			return nil, err
+		}
+		if user, err := t.takeFromEnded(ctx, a, l.Address.Addr()); user != "" || err != nil {
+			return nil, cmp.Or(err, error(&ipam.AddressInUseError{Addr: l.Address.Addr(), Reason: "allocated to " + user}))
+		}
+		return l, t.store(ctx, a, l)
+	}
 	e, done, err := open(asking, a)
 	if err != nil {
 		return nil, fmt.Errorf("ipam.dhcp: %w", err)

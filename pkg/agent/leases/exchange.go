@@ -42,6 +42,8 @@ type exchange struct {
 	ns     *netns.NS
 	link   rtnl.Link
 	socket *dhcp.Socket
+	// until is when ask gives up, unless it is zero.
+	until time.Time
 	// ignored says why the last reply was not taken.
 	ignored error
 }
@@ -49,12 +51,16 @@ type exchange struct {
 // ask sends a message until a reply arrives that accept takes.
 func (e *exchange) ask(ctx context.Context, m *dhcpv4.DHCPv4, to dhcp.Peer, tries int, accept func(reply) bool) (reply, error) {
 	began, wait := time.Now(), firstWait
-	for range tries {
+	for ; tries > 0; tries-- {
 		m.NumSeconds = uint16(time.Since(began) / time.Second) // by it, the second server of a pair knows when to answer
 		if err := e.send(m, to); err != nil {
 			return reply{}, cmp.Or(ctx.Err(), err)
 		}
-		for deadline := time.Now().Add(wait + rand.N(wait/2)); ; {
+		deadline := time.Now().Add(wait + rand.N(wait/2))
+		if !e.until.IsZero() && e.until.Before(deadline) {
+			deadline, tries = e.until, 0
+		}
+		for {
 			message, from, err := e.socket.Receive(deadline)
 			if errors.Is(err, os.ErrDeadlineExceeded) {
 				break
@@ -64,6 +70,9 @@ func (e *exchange) ask(ctx context.Context, m *dhcpv4.DHCPv4, to dhcp.Peer, trie
 			}
 			switch r, err := parseReply(message, from, m, began); {
 			case err == nil && accept(r):
+				if e.NoRoutes {
+					r.lease.Routes = nil
+				}
 				r.lease.Client, r.lease.Routes = e.DHCPClient, append(r.lease.Routes, e.Routes...)
 				return r, nil
 			case err != nil && !errors.Is(err, errNotOurs):
@@ -135,16 +144,26 @@ func (e *exchange) discover(ctx context.Context, last netip.Addr, only bool) (*i
 	return e.request(ctx, addr, server, dhcp.Broadcast(), requestTries, withAddress(addr), withServer(server), dhcpv4.WithTransactionID(m.TransactionID))
 }
 
-// extend asks for more time: the server of the lease or, with rebind, all (RFC 2131, section 4.4.5).
-func (e *exchange) extend(ctx context.Context, l *ipam.Lease, rebind bool) (*ipam.Lease, error) {
-	own, to, err := dhcp.Peers(l)
-	if err != nil {
-		return nil, err
+// renew asks the server of a lease for more time, until T2 at most (RFC 2131, section 4.4.5).
+func (e *exchange) renew(ctx context.Context, l *ipam.Lease) (*ipam.Lease, error) {
+	_, server, err := dhcp.Peers(l)
+	if err != nil { // that of a standby has no next hop
+		server = dhcp.Broadcast()
 	}
-	if rebind {
-		to = dhcp.Broadcast()
+	return e.extend(ctx, l, server, l.Rebind)
+}
+
+// rebind asks all servers, until the end of the lease at most.
+func (e *exchange) rebind(ctx context.Context, l *ipam.Lease) (*ipam.Lease, error) {
+	return e.extend(ctx, l, dhcp.Broadcast(), l.End)
+}
+
+func (e *exchange) extend(ctx context.Context, l *ipam.Lease, to dhcp.Peer, until time.Time) (*ipam.Lease, error) {
+	if e.until = (time.Time{}); time.Until(until) > 0 {
+		e.until = until.Add(firstWait) // a request at the last moment can be answered
 	}
-	return e.request(ctx, own.Addr, l.Server, to, renewTries, dhcpv4.WithClientIP(own.Addr.AsSlice()))
+	addr := l.Address.Addr()
+	return e.request(ctx, addr, l.Server, to, renewTries, dhcpv4.WithClientIP(addr.AsSlice()))
 }
 
 // decline tells the server that another machine uses the address of a lease.

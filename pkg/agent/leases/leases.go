@@ -25,6 +25,7 @@ import (
 	"github.com/underlay-cni/underlay/pkg/agent/api"
 	"github.com/underlay-cni/underlay/pkg/agent/event"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
+	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
 )
 
 // minRetry and maxRetry limit the pause after an attempt that has failed. lostRetry is that for a lost lease.
@@ -35,6 +36,8 @@ type Config struct {
 	Ledger   *ledger.Ledger
 	Events   *event.Log
 	Registry prometheus.Registerer
+	// Source returns the node on which a virtual machine runs, and the leases in its NodeState. It is nil outside Kubernetes.
+	Source func(context.Context, ipam.Machine) (node string, leases []v1alpha1.MachineLease, err error)
 }
 
 // Task gets and keeps leases; see the package comment.
@@ -121,7 +124,7 @@ func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status,
 		}
 		counts[report(&out, a, last.err)]++
 	}
-	t.attempts = attempts
+	t.attempts, out.Leases = attempts, &state.Leases{Machines: publish(now.Ledger.Attachments)}
 	for name, n := range counts {
 		t.leases.WithLabelValues(name).Set(n)
 	}
@@ -166,7 +169,7 @@ func pause(l *ipam.Lease, err error) time.Duration {
 	case left <= 0:
 		left = time.Until(l.End)
 	}
-	return min(max(left/2, minRetry), maxRetry)
+	return max(min(left/2, maxRetry), minRetry)
 }
 
 // report adds the problem of a lease, and returns its state for the metrics. err is that of the last attempt.

@@ -17,9 +17,6 @@ import (
 	"github.com/underlay-cni/underlay/pkg/rtnl"
 )
 
-// errPassive is returned for a virtual machine that runs on the other node of its migration, which renews the lease.
-var errPassive = errors.New("the virtual machine runs on another node")
-
 // maintain makes one attempt to extend a lease that is due, or to get one back that is lost. Each step changes the container before the
 // ledger: an agent that is killed between the two repeats the step.
 func (t *Task) maintain(ctx context.Context, id ipam.AttachmentID) error {
@@ -28,7 +25,9 @@ func (t *Task) maintain(ctx context.Context, id ipam.AttachmentID) error {
 		return err
 	}
 	if !a.Machine.IsZero() {
-		if err := t.withPort(ctx, a, checkActive); err != nil {
+		if err := t.withPort(ctx, a, checkActive); errors.Is(err, errPassive) {
+			return cmp.Or(t.follow(ctx, a), err)
+		} else if err != nil {
 			return err
 		}
 	}
@@ -40,13 +39,16 @@ func (t *Task) maintain(ctx context.Context, id ipam.AttachmentID) error {
 	if a.Lease.Lost != "" {
 		return t.regain(ctx, e, a)
 	}
-	// Also after the end, the server has the first word: the clock may have been set, or another node may have renewed.
-	kind, rebind := "renew", !time.Now().Before(a.Lease.Rebind)
-	if rebind {
-		kind = "rebind"
+	var l *ipam.Lease
+	if err = errSilent; time.Now().Before(a.Lease.Rebind) {
+		l, err = e.renew(ctx, a.Lease)
+		t.count("renew", err)
 	}
-	l, err := e.extend(ctx, a.Lease, rebind)
-	t.count(kind, err)
+	// Also after the end, the servers have the first word: the clock may have been set.
+	if errors.Is(err, errSilent) && !time.Now().Before(a.Lease.Rebind) {
+		l, err = e.rebind(ctx, a.Lease)
+		t.count("rebind", err)
+	}
 	var refused refusal
 	switch {
 	case err == nil:
@@ -57,14 +59,6 @@ func (t *Task) maintain(ctx context.Context, id ipam.AttachmentID) error {
 		return t.lose(ctx, e, a, fmt.Sprintf("it has expired: %v", cmp.Or(e.ignored, err)))
 	}
 	return cmp.Or(e.ignored, err)
-}
-
-func checkActive(g *guard.Guard, index int) error {
-	active, err := g.IsActive(index)
-	if err == nil && !active {
-		return errPassive
-	}
-	return err
 }
 
 // regain asks for the address of a lost lease. It takes no other: neither a runtime nor a guest would learn of it.

@@ -32,7 +32,8 @@ type Task struct {
 // Schedule implements state.Task. The changes of a second become one write.
 func (Task) Schedule() state.Schedule {
 	return state.Schedule{Name: name, Failure: "the NodeState of this node is out of date",
-		On:          state.OwnState | state.MembershipResult | state.ReadinessResult | state.SessionsResult | state.ConflictsResult | state.TaskProblems,
+		On: state.OwnState | state.MembershipResult | state.ReadinessResult | state.SessionsResult | state.ConflictsResult |
+			state.LeasesResult | state.TaskProblems,
 		MinInterval: time.Second}
 }
 
@@ -62,6 +63,9 @@ func statusOf(now *state.Snapshot, s v1alpha1.NodeStateStatus) v1alpha1.NodeStat
 	}
 	if now.Conflicts != nil {
 		s.Conflicts = first(now.Conflicts.Addresses, maxItems)
+	}
+	if now.Leases != nil {
+		s.MachineLeases = now.Leases.Machines
 	}
 	if now.Sessions != nil {
 		if s.BGP = now.Sessions.BGP.DeepCopy(); s.BGP != nil {

@@ -92,6 +92,7 @@ const (
 	FirewallResult
 	PoliciesResult
 	CNIConfResult
+	LeasesResult
 	TaskProblems // Problems
 
 	// Wake has no field: the task has asked for this Sync; see Starter.
@@ -125,6 +126,7 @@ type Results struct {
 	Firewall   *Firewall
 	Policies   *Policies
 	CNIConf    *CNIConf
+	Leases     *Leases
 }
 
 // merge takes the results that a task has returned, and returns those that have changed.
@@ -140,6 +142,7 @@ func (r *Results) merge(from Results) Part {
 		take(&r.Segments, from.Segments, SegmentsResult) |
 		take(&r.Firewall, from.Firewall, FirewallResult) |
 		take(&r.Policies, from.Policies, PoliciesResult) |
+		take(&r.Leases, from.Leases, LeasesResult) |
 		take(&r.CNIConf, from.CNIConf, CNIConfResult)
 }
 
@@ -257,6 +260,12 @@ type Policies struct {
 	Isolations []api.Isolation
 	// Unreported are attachments of pods whose addresses the policies of other nodes need, and do not know yet.
 	Unreported []ipam.AttachmentRecord
+}
+
+// Leases is the result of package leases.
+type Leases struct {
+	// Machines has those of the virtual machines on this node.
+	Machines []v1alpha1.MachineLease
 }
 
 // CNIConf is the result of package cniconf.

@@ -124,6 +124,12 @@ type NodeStateStatus struct {
 	// +optional
 	Conflicts []AddressConflict `json:"conflicts,omitempty"`
 
+	// MachineLeases has the DHCP leases of the virtual machines on the node. The target of a live migration reads them.
+	// +kubebuilder:validation:MaxItems=512
+	// +listType=atomic
+	// +optional
+	MachineLeases []MachineLease `json:"machineLeases,omitempty"`
+
 	// BGP is set if a BGPConfiguration applies to the node.
 	// +optional
 	BGP *NodeBGP `json:"bgp,omitempty"`
@@ -238,4 +244,38 @@ type BGPSession struct {
 	// +kubebuilder:validation:MaxLength=1024
 	// +optional
 	Message string `json:"message,omitempty"`
+}
+
+// MachineLease is the DHCP lease of an interface of a virtual machine, without what a renewal changes.
+type MachineLease struct {
+	// Instance is the UID of the VirtualMachineInstance.
+	Instance string `json:"instance"`
+	// Interface is the name of the interface in its pod.
+	Interface string `json:"interface"`
+	// MAC address of the guest.
+	MAC string `json:"mac"`
+	// Address with the length of its subnet.
+	Address string `json:"address"`
+	// Server is the server identifier.
+	Server string `json:"server"`
+	// Seconds is the lease time.
+	Seconds int32 `json:"seconds"`
+
+	// MTU that the server has named, in bytes.
+	// +optional
+	MTU int32 `json:"mtu,omitempty"`
+
+	// Routes that the server has named.
+	// +kubebuilder:validation:MaxItems=64
+	// +listType=atomic
+	// +optional
+	Routes []LeasedRoute `json:"routes,omitempty"`
+}
+
+// LeasedRoute is a route from a DHCP server.
+type LeasedRoute struct {
+	// Dst is the destination.
+	Dst string `json:"dst"`
+	// GW is the next hop; 0.0.0.0 if the destination is on the link.
+	GW string `json:"gw"`
 }

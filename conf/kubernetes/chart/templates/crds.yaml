@@ -2444,6 +2444,66 @@ spec:
               hostname:
                 description: Hostname is only displayed.
                 type: string
+              machineLeases:
+                description: MachineLeases has the DHCP leases of the virtual machines
+                  on the node. The target of a live migration reads them.
+                items:
+                  description: MachineLease is the DHCP lease of an interface of a
+                    virtual machine, without what a renewal changes.
+                  properties:
+                    address:
+                      description: Address with the length of its subnet.
+                      type: string
+                    instance:
+                      description: Instance is the UID of the VirtualMachineInstance.
+                      type: string
+                    interface:
+                      description: Interface is the name of the interface in its pod.
+                      type: string
+                    mac:
+                      description: MAC address of the guest.
+                      type: string
+                    mtu:
+                      description: MTU that the server has named, in bytes.
+                      format: int32
+                      type: integer
+                    routes:
+                      description: Routes that the server has named.
+                      items:
+                        description: LeasedRoute is a route from a DHCP server.
+                        properties:
+                          dst:
+                            description: Dst is the destination.
+                            type: string
+                          gw:
+                            description: GW is the next hop; 0.0.0.0 if the destination
+                              is on the link.
+                            type: string
+                        required:
+                        - dst
+                        - gw
+                        type: object
+                      maxItems: 64
+                      type: array
+                      x-kubernetes-list-type: atomic
+                    seconds:
+                      description: Seconds is the lease time.
+                      format: int32
+                      type: integer
+                    server:
+                      description: Server is the server identifier.
+                      type: string
+                  required:
+                  - address
+                  - instance
+                  - interface
+                  - mac
+                  - seconds
+                  - server
+                  type: object
+                maxItems: 512
+                type: array
+                x-kubernetes-list-type: atomic
               networks:
                 description: Networks says for each network whether a pod would start
                   on the node.
