@@ -110,6 +110,7 @@ func (c *cluster) followNamesGuide() *names {
 		c.shell(n, "ctr --namespace k8s.io images tag registry.test/busybox:1 docker.io/library/busybox:1.37")
 	}
 	n := &names{cluster: c, pods: make(map[string]*sandbox)}
+	c.apply(peers)
 	began := time.Now()
 	for _, step := range strings.Split("\n"+commands(c.t, "conf/docs/guides/kubernetes-services.md", "## Give pods names", "console"), "\n# ")[1:] {
 		lines := strings.Split(step, "\n")
@@ -129,7 +130,7 @@ func (c *cluster) followNamesGuide() *names {
 	if out := c.kubectl("get", "endpointslices", "--selector=kubernetes.io/service-name=web", "-o", "jsonpath={.items[*].ports[*].port}"); out != "8080" {
 		c.t.Errorf("the slices have the ports %q", out)
 	}
-	c.apply(strings.NewReplacer("name: peers", "name: both", "spec: {", "spec: {selector: {app: web}, ").Replace(peers) + "---\n" + peers)
+	c.apply(strings.NewReplacer("name: peers", "name: both", "spec: {", "spec: {selector: {app: web}, ").Replace(peers))
 	c.event("Service/both", "PrimaryAddresses", "has spec.selector")
 	c.kubectl("patch", "service", "both", "--type=merge", `--patch={"spec": {"selector": null}}`)
 	c.event("Service/both", "PrimaryAddresses", "had spec.selector")
@@ -239,9 +240,7 @@ func (n *names) addresses() (all []string) {
 func (n *names) settle() {
 	n.t.Helper()
 	n.resolves("web", n.addresses()...)
-	if _, err := n.try("get", "service", "peers"); err == nil { // the guide has none
-		n.resolves("peers", n.addresses()...)
-	}
+	n.resolves("peers", n.addresses()...)
 	for _, name := range []string{"web-0", "web-1", "web-2"} {
 		if s := n.pods[name]; s != nil {
 			n.resolves(name+".web", s.address)
