@@ -86,3 +86,21 @@ func TestSegment(t *testing.T) {
 	s.wantRenewed(a)
 	s.wantReleased(a, a.Del)
 }
+
+// TestGC: GC releases the lease of a container that the runtime has forgotten, with its namespace and without.
+func TestGC(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	s.dnsmasq(s.neighbour, "no-ping")
+	for name, gone := range map[string]bool{"c1": false, "c2": true} {
+		a := s.attach(name, nil)
+		if gone {
+			e2etest.Exec(t, s.Namespace, "ip", "netns", "delete", a.ID)
+		}
+		s.wantReleased(a, func() {
+			_, err := e2etest.Call{Verb: "GC"}.Run(t, s.Host, s.conf(e2etest.Keys{"cni.dev/valid-attachments": nil}))
+			e2etest.WantOK(t, "GC", err)
+		})
+	}
+	e2etest.WantNothingHeld(t, s.Host)
+}
