@@ -265,3 +265,28 @@ func TestHostileChecksums(t *testing.T) { // not parallel: it counts what the pr
 		t.Errorf("the call takes %d bytes: %v", n, err)
 	}
 }
+
+// TestStandby: an agent learns when a block gets and loses a standby, as a change and at a reconnection.
+func TestStandby(t *testing.T) {
+	t.Parallel()
+	var h history
+	h.set(0, "a", true)
+	s, connected, returning := h.advance(nil, 1), newTestFollower(), newTestFollower()
+	call := connect(t, connected, s)
+	call.drain(t)
+	connect(t, returning, s).drain(t)
+	for _, standby := range []datastore.NodeID{"b", ""} {
+		old := h.changes[len(h.changes)-1][1]
+		b := old
+		b.Standby, b.Revision = standby, old.Revision+1
+		h.changes = append(h.changes, [2]datastore.Block{old, b})
+		h.advance(s, len(h.changes))
+		call.drain(t)
+		connect(t, returning, s).drain(t)
+		for name, f := range map[string]*Follower{"connected": connected, "returning": returning} {
+			if got := f.Follow([]string{"pool"}).Pools["pool"].All(); len(got) != 1 || got[0].Migrating != (standby != "") {
+				t.Errorf("standby %q: the %s agent has %+v", standby, name, got)
+			}
+		}
+	}
+}

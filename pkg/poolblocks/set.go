@@ -16,6 +16,7 @@ import (
 	"hash/crc32"
 	"net/netip"
 	"slices"
+	"strconv"
 	"sync"
 
 	"github.com/underlay-cni/underlay/ipam/datastore"
@@ -34,6 +35,8 @@ type Block struct {
 	// Node is "" in a change that says that no node holds the block any more.
 	Node datastore.NodeID `json:"node,omitempty"`
 	MAC  string           `json:"mac,omitempty"`
+	// Migrating: a second node has the address, since a virtual machine migrates to or from Node.
+	Migrating bool `json:"migrating,omitempty"`
 	// Revision is one at which the block had this node and MAC. It tells which of two blocks got a MAC last.
 	Revision int64 `json:"revision,omitempty"`
 }
@@ -43,7 +46,7 @@ func blockOf(b datastore.Block) Block {
 	if b.Node == "" {
 		return Block{}
 	}
-	return Block{b.CIDR, b.Node, b.MAC, b.Revision}
+	return Block{b.CIDR, b.Node, b.MAC, b.Standby != "", b.Revision}
 }
 
 // change is that of a block of a pool.
@@ -58,7 +61,7 @@ func appendChanges(all []change, old, updated datastore.Block) []change {
 	if from.Node != "" && (to.Node == "" || old.Pool != updated.Pool) {
 		all = append(all, change{old.Pool, Block{CIDR: from.CIDR}})
 	}
-	if to.Node != "" && (from.Node != to.Node || from.MAC != to.MAC || old.Pool != updated.Pool || old.UID != updated.UID) {
+	if to.Node != "" && (from.Node != to.Node || from.MAC != to.MAC || from.Migrating != to.Migrating || old.Pool != updated.Pool || old.UID != updated.UID) {
 		all = append(all, change{updated.Pool, to})
 	}
 	return all
@@ -68,7 +71,8 @@ func appendChanges(all []change, old, updated datastore.Block) []change {
 func (b Block) checksum() uint64 {
 	text := b.CIDR.AppendTo(make([]byte, 0, 128))
 	text = append(append(text, ' '), b.Node...)
-	sum := sha256.Sum256(append(append(text, ' '), b.MAC...))
+	text = append(append(text, ' '), b.MAC...)
+	sum := sha256.Sum256(strconv.AppendBool(text, b.Migrating))
 	return binary.BigEndian.Uint64(sum[:])
 }
 

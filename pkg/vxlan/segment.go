@@ -20,7 +20,7 @@ import (
 
 // Segment is an L2 segment over VXLAN. On each host it has a bridge with two ports: the VXLAN device, and one end of the segment veth. The
 // other end is the parent of the containers' links. The bridge itself cannot be the parent, because a macvlan on it would not receive the
-// replies of the bridge. The bridge does not learn MACs from VXLAN. It replies to ARP requests and neighbour solicitations for known
+// replies of the bridge. The bridge learns no MACs. It replies to ARP requests and neighbour solicitations for known
 // addresses itself, so these do not leave the host.
 type Segment struct {
 	// Device has no Network and no Addrs.
@@ -210,17 +210,18 @@ func (s Segment) connect(h *rtnl.Handle, added *[]string) error {
 			}
 		}
 	}
-	if err := configurePort(h, device.Index); err != nil {
+	if err := errors.Join(configurePort(h, device.Index, true), configurePort(h, port.Index, false)); err != nil {
 		return err
 	}
 	return link.WaitOperational(h, veth.Index, port.Index, bridge.Index)
 }
 
-// configurePort enables neigh_suppress and disables learning. It writes only options that differ,
-// because each write sends a notification.
-func configurePort(h *rtnl.Handle, index int) error {
+// configurePort disables learning, and enables neigh_suppress if suppress is set. It writes only options that differ, because each
+// write sends a notification. With two ports the bridge needs no learning, and a MAC that it had learned from a virtual machine would
+// keep this host's containers from the machine after a migration.
+func configurePort(h *rtnl.Handle, index int, suppress bool) error {
 	port, err := h.BridgePort(index)
-	if err == nil && !port.NeighSuppress {
+	if err == nil && suppress && !port.NeighSuppress {
 		err = h.Do(func(n *netlink.Handle) error { return n.LinkSetBrNeighSuppress(rtnl.ByIndex(index), true) })
 	}
 	if err == nil && port.Learning {

@@ -23,6 +23,8 @@ type endpoint struct {
 	// pool and revision are those of its block. One of this node is from the ledger: it has no pool, and is newer than all.
 	pool     string
 	revision int64
+	// mayMove: it is a virtual machine that may run on another node at any moment.
+	mayMove bool
 }
 
 // newer returns the one that counts of two endpoints with the same address or MAC. a may be nil.
@@ -37,6 +39,10 @@ func newer(a, b *endpoint) *endpoint {
 //
 // Of the endpoints on nodes that can be reached, the newest has an address. Of those that have their address, the node of the newest
 // has a MAC. An endpoint gets entries if it has its address, and its node has its MAC.
+//
+// A MAC that may move has no entries, so its frames are flooded, and the active port takes them. No agent has to act when the guest
+// resumes. The kernel allows a unicast MAC only one VTEP. On other nodes this lasts while a block has a standby. On its own node it
+// lasts always, and costs nothing: package guard delivers to an active port before the bridge sees a frame of this node.
 type endpointTable struct {
 	vni  int
 	self datastore.NodeID
@@ -90,7 +96,7 @@ func (t *endpointTable) setOwn(all []ownEndpoint) {
 	t.own = nil
 	for _, own := range all {
 		if mac, err := vxlan.ParseMAC(own.mac); err == nil {
-			e := &endpoint{address: own.address, mac: mac, node: t.self, revision: math.MaxInt64}
+			e := &endpoint{address: own.address, mac: mac, node: t.self, revision: math.MaxInt64, mayMove: own.machine}
 			t.own = append(t.own, e)
 			t.add(e)
 		}
@@ -108,7 +114,7 @@ func (t *endpointTable) setBlocks(pool string, blocks []poolblocks.Block) {
 			t.remove(all[i])
 		}
 		if mac, err := vxlan.ParseMAC(b.MAC); err == nil && b.Node != "" && b.Node != t.self {
-			t.add(&endpoint{b.CIDR.Addr(), mac, b.Node, pool, b.Revision})
+			t.add(&endpoint{b.CIDR.Addr(), mac, b.Node, pool, b.Revision, b.Migrating})
 		}
 	}
 }
@@ -184,12 +190,13 @@ func (t *endpointTable) takeChanges() (set []vxlan.DesiredEntry, keys []vxlan.En
 		if node.Node != t.self {
 			out.VTEP = node.VTEP
 		}
+		mayMove := false
 		for _, e := range t.byMAC[mac] {
 			if t.changedAddresses[e.address] = true; e.node == node.Node && t.withAddress(e.address) == e {
-				out.Addrs = append(out.Addrs, e.address)
+				out.Addrs, mayMove = append(out.Addrs, e.address), mayMove || e.mayMove
 			}
 		}
-		if len(out.Addrs) > 0 {
+		if len(out.Addrs) > 0 && !mayMove {
 			slices.SortFunc(out.Addrs, netip.Addr.Compare)
 			endpoints = append(endpoints, out)
 		}

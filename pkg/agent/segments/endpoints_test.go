@@ -60,7 +60,8 @@ func TestChangesEqualRebuild(t *testing.T) {
 		block := func(rt *rapid.T) {
 			revision++
 			uid, b := pool.Draw(rt, "pool"), poolblocks.Block{CIDR: netip.PrefixFrom(address.Draw(rt, "address"), 32), MAC: mac.Draw(rt, "MAC"),
-				Node: rapid.SampledFrom([]datastore.NodeID{"n2", "n3", "n4", "n1", ""}).Draw(rt, "node"), Revision: revision}
+				Node: rapid.SampledFrom([]datastore.NodeID{"n2", "n3", "n4", "n1", ""}).Draw(rt, "node"), Revision: revision,
+				Migrating: rapid.Bool().Draw(rt, "migrating")}
 			pools[uid][b.CIDR.Addr()] = b
 			table.setBlocks(uid, []poolblocks.Block{b})
 		}
@@ -83,7 +84,7 @@ func TestChangesEqualRebuild(t *testing.T) {
 			},
 			"own": func(rt *rapid.T) {
 				own = rapid.SliceOfN(rapid.Custom(func(rt *rapid.T) ownEndpoint {
-					return ownEndpoint{mac.Draw(rt, "MAC"), address.Draw(rt, "address")}
+					return ownEndpoint{mac.Draw(rt, "MAC"), address.Draw(rt, "address"), rapid.Bool().Draw(rt, "machine")}
 				}), 0, 2).Draw(rt, "own")
 				table.setOwn(own)
 			},
@@ -179,4 +180,55 @@ func cpuTime() uint64 {
 	var u unix.Rusage
 	_ = unix.Getrusage(unix.RUSAGE_SELF, &u) // the arguments are valid
 	return uint64(u.Utime.Nano()+u.Stime.Nano()) / 1000
+}
+
+// TestMachineEntries: a virtual machine has entries only on other nodes, and only while it does not migrate. One block with a standby
+// is enough, since the blocks of its addresses change one after the other.
+func TestMachineEntries(t *testing.T) {
+	t.Parallel()
+	const mac = "02:00:00:00:00:77"
+	table, entries := newEndpointTable(7, "n1"), make(map[vxlan.EntryKey]vxlan.Entry)
+	var nodes []api.SegmentNode
+	for i := range byte(3) {
+		nodes = append(nodes, api.SegmentNode{Node: datastore.NodeID(fmt.Sprint("n", i+1)), VTEP: netip.AddrFrom4([4]byte{192, 0, 2, i + 1})})
+	}
+	table.setNodes(nodes)
+	v4, v6, revision := netip.MustParsePrefix("10.9.0.7/32"), netip.MustParsePrefix("fd00:9::7/128"), int64(0)
+	block := func(cidr netip.Prefix, node datastore.NodeID, migrating bool) {
+		revision++
+		table.setBlocks("pool", []poolblocks.Block{{CIDR: cidr, Node: node, MAC: mac, Migrating: migrating, Revision: revision}})
+	}
+	for _, step := range []struct {
+		name   string
+		change func()
+		vtep   string // "" for no entries
+	}{
+		{"started", func() { block(v4, "n2", false); block(v6, "n2", false) }, "192.0.2.2"},
+		{"one standby", func() { block(v4, "n2", true) }, ""},
+		{"promoted", func() { block(v4, "n3", true); block(v6, "n3", true) }, ""},
+		{"source deleted", func() { block(v4, "n3", false); block(v6, "n3", false) }, "192.0.2.3"},
+		{"target here", func() { table.setOwn([]ownEndpoint{{mac, v4.Addr(), true}, {mac, v6.Addr(), true}}) }, ""},
+		{"aborted", func() { table.setOwn(nil) }, "192.0.2.3"},
+	} {
+		step.change()
+		set, keys := table.takeChanges()
+		for _, key := range keys {
+			delete(entries, key)
+		}
+		for _, e := range set {
+			entries[e.Object.Key()] = e.Object
+		}
+		var got, want []string
+		for _, e := range entries {
+			if e.MAC.String() == mac {
+				got = append(got, e.String())
+			}
+		}
+		if slices.Sort(got); step.vtep != "" {
+			want = []string{"10.9.0.7 dev br7 lladdr " + mac, "fd00:9::7 dev br7 lladdr " + mac, "master " + mac + " dev vx7", "self " + mac + " dev vx7 dst " + step.vtep}
+		}
+		if diff := cmp.Diff(want, got); diff != "" {
+			t.Errorf("%s (-want +got):\n%s", step.name, diff)
+		}
+	}
 }

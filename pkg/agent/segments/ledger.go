@@ -25,6 +25,8 @@ type ledgerSegment struct {
 type ownEndpoint struct {
 	mac     string
 	address netip.Addr
+	// machine: it is that of a virtual machine.
+	machine bool
 }
 
 // segmentsOf returns the segments that this node has attachments in, by VNI. An attachment of the vxlan plugin says how the segment
@@ -50,7 +52,7 @@ func segmentsOf(all []ipam.AttachmentRecord) map[int]ledgerSegment {
 			continue
 		}
 		for _, addr := range a.Addresses {
-			w.endpoints = append(w.endpoints, ownEndpoint{a.MAC, addr})
+			w.endpoints = append(w.endpoints, ownEndpoint{a.MAC, addr, !a.Machine.IsZero()})
 		}
 		if a.PoolUID != "" && !slices.Contains(w.pools, a.PoolUID) {
 			w.pools = append(w.pools, a.PoolUID)

@@ -4,6 +4,7 @@
 //   - This node is in a segment while the ledger has an attachment of it. Its record in the datastore has the VTEPs.
 //   - Endpoints on other nodes are the blocks of the pools that the segment's attachments have their addresses from. Packets to an
 //     address that is in none of them go to all nodes of the segment.
+//   - So do those to a virtual machine while it migrates.
 //   - A changed block changes only its own entries, at a cost that does not depend on the size of the segment.
 //   - While the datastore cannot be reached, the last entries stay. Without a datastore a segment is kept, and has no other nodes.
 package segments

@@ -82,7 +82,7 @@ func TestEndpoints(t *testing.T) {
 			nodes := New(Config{Node: "n1", Hostname: "h1"}).nodes(state.Cluster{Nodes: all}, 7, s)
 			table := newEndpointTable(7, "n1")
 			table.setNodes(nodes)
-			table.setOwn([]ownEndpoint{{"02:00:00:00:00:01", netip.MustParseAddr("10.9.0.1")}})
+			table.setOwn([]ownEndpoint{{"02:00:00:00:00:01", netip.MustParseAddr("10.9.0.1"), false}})
 			addBlocks(t, c, tt.blocks...)
 			blocks, err := c.Blocks(t.Context(), datastore.Selector{})
 			must(t, err)
