@@ -90,8 +90,13 @@ func (t *tx) recoverMachine(f ipam.DiscoveredAttachment, m savedMachine) error {
 	if err := t.recoverAttachment(f); err != nil {
 		return err
 	}
-	old, found, err := t.attachment(f.Attachment)
-	if err != nil || !found || old.Netns != f.Netns {
+	return t.restoreMachine(m)
+}
+
+// restoreMachine gives the attachment of a machine in a new ledger its pod and its machine.
+func (t *tx) restoreMachine(m savedMachine) error {
+	old, found, err := t.attachment(m.Record.Attachment)
+	if err != nil || !found || netnsID(old.Netns) != netnsID(m.Record.Netns) {
 		return err
 	}
 	next := old

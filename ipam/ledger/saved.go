@@ -206,16 +206,17 @@ func (l *Ledger) restore(t *tx, found []ipam.DiscoveredAttachment) error {
 		return err
 	}
 	for _, f := range found {
-		if leased[f.Attachment] {
-			continue
-		}
 		f.Owner = owners[f.Attachment]
 		if f.Attachment == (ipam.AttachmentID{}) { // its link has no alias, which would name the tenant
 			f.Tenant = tenants[place{filepath.Base(f.Netns.Path), normalize(f.Addresses[0].Prefix.Addr())}]
 		}
-		if i := slices.IndexFunc(machines, func(m savedMachine) bool { return m.is(f) }); i >= 0 {
+		switch i := slices.IndexFunc(machines, func(m savedMachine) bool { return m.is(f) }); {
+		case leased[f.Attachment] && i >= 0: // the line of its address is older than a take-over
+			err = t.restoreMachine(machines[i])
+		case leased[f.Attachment]:
+		case i >= 0:
 			err = t.recoverMachine(f, machines[i])
-		} else {
+		default:
 			err = t.recoverAttachment(f)
 		}
 		if err != nil {
