@@ -36,7 +36,7 @@ func (a *app) attachmentList() *cobra.Command {
 			return a.print(cmd, append([]ipam.AttachmentRecord{}, records...), func(t *table) {
 				t.Row("NETWORK", "CONTAINER", "IFNAME", "OWNER", "ADDRESSES", "MAC", "SHARED", "RUNTIME", "SINCE")
 				for _, r := range records {
-					t.Row(r.Attachment.Network, shortID(r.Attachment.ContainerID), r.Attachment.IfName, shortID(r.Owner), join(r.Addresses, ","), r.MAC,
+					t.Row(r.Attachment.Network, shortID(r.Attachment.ContainerID), r.Attachment.IfName, ownerText(r), join(r.Addresses, ","), r.MAC,
 						sharedText(r.Shared), r.Runtime, r.Since)
 				}
 			})
@@ -57,6 +57,8 @@ type attachmentView struct {
 }
 
 type linkView struct {
+	// Name is "" unless KubeVirt has renamed the link.
+	Name       string         `json:"name,omitempty"`
 	Kind       string         `json:"kind"`
 	Mode       string         `json:"mode,omitempty"`
 	Flag       string         `json:"flag,omitempty"`
@@ -137,6 +139,7 @@ func (v attachmentView) print(t *table) {
 	}
 	t.Field("MAC", v.MAC)
 	t.Field("Owner", v.Owner)
+	t.Field("Machine", machineText(v.Machine))
 	t.Field("Shared", sharedText(v.Shared))
 	t.Field("Runtime", v.Runtime)
 	t.Field("Since", v.Since)
@@ -151,6 +154,7 @@ func (v attachmentView) print(t *table) {
 	}
 	kind := strings.TrimSpace(strings.Join([]string{v.Link.Kind, v.Link.Mode, v.Link.Flag}, " "))
 	t.Field("Link", fmt.Sprintf("%s, %s, MTU %d, MAC %s, %s", kind, state, v.Link.MTU, v.Link.MAC, join(v.Link.Addresses, " ")))
+	t.Field("Renamed to", v.Link.Name)
 	t.Field("Problem", v.Link.Problem)
 	t.Field("Source MACs", strings.Join(v.Link.SourceMACs, " "))
 }
@@ -170,6 +174,9 @@ func readLink(r ipam.AttachmentRecord) (v *linkView, err error) {
 		return nil, err
 	}
 	v = &linkView{Kind: l.Kind, Mode: l.Mode, Flag: l.Flag, Up: l.Up, MTU: l.MTU, MAC: l.MAC.String(), SourceMACs: sourceMACs(l), Addresses: []netip.Prefix{}}
+	if ledger.IsRewired(l, r.Attachment) {
+		v.Name = l.Name
+	}
 	for _, x := range addrs {
 		v.Addresses = append(v.Addresses, x.Prefix)
 	}
@@ -268,6 +275,22 @@ func (a *app) attachmentsOf(cmd *cobra.Command, id, ifName string) ([]ipam.Attac
 		return nil, fmt.Errorf("%q matches several containers: %s", id, strings.Join(ids, ", "))
 	}
 	return records, nil
+}
+
+// ownerText is the owner of an attachment in a list.
+func ownerText(r ipam.AttachmentRecord) string {
+	if r.Machine.Standby {
+		return r.Owner + " (standby)"
+	}
+	return shortID(r.Owner)
+}
+
+// machineText describes the virtual machine of an attachment; "" for none.
+func machineText(m ipam.Machine) string {
+	if m.Standby {
+		return fmt.Sprintf("%s, standby for the migration %s", m.Name, m.Migration)
+	}
+	return m.Name
 }
 
 // sharedText says what an attachment shares with others on the host; "" for nothing.

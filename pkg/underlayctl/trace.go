@@ -111,6 +111,10 @@ type traceEnd struct {
 	dropped   bool
 	// node that has the address, if it is known, and is not this one.
 	node string
+	// machine is the virtual machine that has the address, if it has a pod on this node. passive: it runs on another node, and
+	// record is nil.
+	machine string
+	passive bool
 	// policy is nil if no network policy isolates the container.
 	policy *tracePolicy
 	// With guard: noHostAccess: the container sends to the host for the other address, and may not. mayBeAllowed: no container has the address
@@ -123,6 +127,8 @@ func (e traceEnd) isForeign() bool { return e.record == nil && !e.path.Local }
 
 func (e traceEnd) String() string {
 	switch {
+	case e.record != nil && e.machine != "":
+		return fmt.Sprintf("virtual machine %s, network %s", e.machine, e.record.Attachment.Network)
 	case e.record != nil:
 		name := shortID(e.record.Attachment.ContainerID)
 		if strings.Contains(e.record.Owner, "/") {
@@ -190,6 +196,9 @@ func (a *app) readTraceFacts(cmd *cobra.Command, from, to netip.Addr) (f traceFa
 		f.unknown = "the state of other nodes: " + err.Error()
 	}
 	if f.from.isForeign() && f.to.policy == nil {
+		if f.from.passive {
+			return f, fmt.Errorf("%s is an address of virtual machine %s, which runs on another node: run the command there", from, f.from.machine)
+		}
 		if f.from.node != "" {
 			return f, fmt.Errorf("%s is an address of node %s: run the command there", from, f.from.node)
 		}
@@ -204,17 +213,21 @@ func (a *app) readEnd(cmd *cobra.Command, h *rtnl.Handle, e *traceEnd, other tra
 	if err != nil {
 		return err
 	}
-	if found && v.State == ipam.Allocated {
-		e.record = &v.AddressRecord
-		at, _, _, err := client.Host().Attachment(cmd.Context(), v.Attachment)
-		if err != nil {
+	var at ipam.AttachmentRecord
+	if found = found && v.State == ipam.Allocated; found {
+		if at, _, _, err = client.Host().Attachment(cmd.Context(), v.Attachment); err != nil {
 			return err
 		}
-		e.shared = at.Shared
+		if e.passive, err = isPassive(cmd.Context(), h, at); err != nil {
+			return err
+		}
+	}
+	if e.machine = at.Machine.Name; found && !e.passive {
+		e.record, e.shared = &v.AddressRecord, at.Shared
 		if err := e.readLink(h, at, other.addr); err != nil {
 			return fmt.Errorf("the link of %s: %w", e, err)
 		}
-	} else if remote, found, err := a.findRemoteAddress(cmd, "", e.addr); err == nil && found {
+	} else if remote, found, err := a.findRemoteAddress(cmd, "", e.addr); err == nil && found && !e.passive { // a block names the node later
 		e.node = string(remote.Node)
 	}
 	oif := 0
@@ -265,7 +278,7 @@ func (e *traceEnd) readLink(h *rtnl.Handle, a ipam.AttachmentRecord, other netip
 	defer inside.Close()
 	e.link = l
 	// If a virtual machine or a VRF has the address, the routes of the namespace do not apply.
-	if own, err := inside.RouteGet(e.addr, netip.Addr{}, 0); err == nil && own.Local {
+	if own, err := inside.RouteGet(e.addr, netip.Addr{}, 0); err == nil && own.Local && !ledger.IsRewired(l, a.Attachment) {
 		if p, err := inside.RouteGet(other, e.addr, 0); err == nil && !p.Local {
 			e.out = &p
 		}
@@ -580,6 +593,8 @@ func (t *packetTrace) bridge(f traceFacts) {
 		t.fail(`guard lets the container send to this host only for the subnets that the host has on %s; set "hostAccess" to true in the network configuration`, from.parent)
 	case to.path.Local:
 		t.arrive("this host has %s", to.addr)
+	case onLink && to.passive:
+		t.arrive("the network of %s; virtual machine %s has %s, and runs on another node", from.parent, to.machine, to.addr)
 	case onLink && to.mayBeAllowed:
 		t.arrive("the network of %s", from.parent)
 		t.Notes = append(t.Notes, fmt.Sprintf("%s is among the allowedAddresses of containers on %s; if one has it, trace to its own address for its network policies", to.addr, from.parent))

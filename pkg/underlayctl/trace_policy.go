@@ -2,6 +2,7 @@ package underlayctl
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"fmt"
 	"net/netip"
@@ -151,6 +152,24 @@ func (a *app) readGuard(cmd *cobra.Command, h *rtnl.Handle, f *traceFacts) error
 		e.policy = &tracePolicy{awaited: s.AwaitsPolicy, rules: slices.DeleteFunc(rules, func(r guard.Rule) bool { return r.Egress != egress })}
 	}
 	return nil
+}
+
+// isPassive reports whether an attachment is that of a virtual machine that runs on another node.
+func isPassive(ctx context.Context, h *rtnl.Handle, a ipam.AttachmentRecord) (bool, error) {
+	if a.Machine.IsZero() {
+		return false, nil
+	}
+	end, err := h.LinkByName(link.HostVethName(a.Attachment.String()))
+	if err != nil {
+		return false, fmt.Errorf("the link of virtual machine %s: %w", a.Machine.Name, err)
+	}
+	g, err := guard.Open(ctx, ipam.RunDir())
+	if err != nil {
+		return false, err
+	}
+	defer g.Close()
+	active, err := g.IsActive(end.Index)
+	return !active, err
 }
 
 // readPathOfGuard reads what the programs do with the packet of a container on a parent, which has the state s.
