@@ -430,15 +430,22 @@ kubernetes: coredns hyperkube
 	image busybox registry.test/busybox:1 '/bin/busybox sh'
 	image server registry.test/server:1 /server
 	image nginx docker.io/library/nginx:1.29 /server # stands for it in the commands of the README
+	e2e/kubernetes/guest/build.sh $(DEBIAN_KERNELS) $(KUBERNETES)/guest
 
 TEST_SCALE := go test -count=1 -timeout 60m -v ./e2e/scale/kubernetes -programs $(KUBERNETES) -bin $(abspath $(BIN))
 
 .PHONY: test-kubernetes
-test-kubernetes: PACKAGES := ca-certificates procps busybox-static bird2 dnsmasq-base containerd runc etcd-server iproute2 iputils-ping iptables nftables
+test-kubernetes test-migration: PACKAGES := ca-certificates procps busybox-static bird2 dnsmasq-base containerd runc etcd-server iproute2 iputils-ping iptables nftables \
+	qemu-system-x86 debian-archive-keyring kmod
 test-kubernetes: root packages kubernetes build ## tests in a Kubernetes cluster, and a small size of test-scale (RUN=TestName)
 	@$(call section,tests in Kubernetes)
-	go test -count=1 -timeout 60m ./e2e/kubernetes -programs $(KUBERNETES) -test.run '$(RUN)' $(if $(KILL),-kill-controllers $(KILL))
+	go test -count=1 -timeout 60m ./e2e/kubernetes -programs $(KUBERNETES) -test.run '$(RUN)' -test.skip '^TestMigration' $(if $(KILL),-kill-controllers $(KILL))
 	$(TEST_SCALE) -test.run '$(RUN)'
+
+.PHONY: test-migration
+test-migration: root packages kubernetes ## live migrations of a guest in QEMU between nodes of such a cluster, beside Linux bridges (RUN=TestMigration/macvlan)
+	@$(call section,live migrations)
+	go test -count=1 -timeout 60m -v ./e2e/kubernetes -programs $(KUBERNETES) -test.run '$(or $(RUN),^TestMigration)'
 
 .PHONY: test-scale
 test-scale: PACKAGES := ca-certificates iproute2 nftables

@@ -69,6 +69,12 @@ type node struct {
 
 func (n *node) address6() string { return "2001:db8::" + n.address.String()[len("192.0.2."):] }
 
+// pid returns the ID of the node's first process, which is the child of unshare.
+func (n *node) pid() (string, error) {
+	children, err := os.ReadFile(fmt.Sprintf("/proc/%d/task/%[1]d/children", n.init.Process.Pid))
+	return strings.TrimSpace(string(children)), err
+}
+
 const kubeconfig = `{apiVersion: v1, kind: Config, current-context: c, contexts: [{name: c, context: {cluster: c, user: u}}],
 clusters: [{name: c, cluster: {server: "https://%s:6443", certificate-authority: %s/certs/apiserver.crt}}],
 users: [{name: u, user: {client-certificate: %[2]s/%[3]s.pem, client-key: %[2]s/%[3]s.key}}]}`
@@ -294,11 +300,11 @@ func (c *cluster) shell(n *node, script string) string {
 }
 
 func (c *cluster) tryShell(n *node, script string) (string, error) {
-	children, err := os.ReadFile(fmt.Sprintf("/proc/%d/task/%[1]d/children", n.init.Process.Pid)) // of unshare: the init process of the node
+	pid, err := n.pid()
 	if err != nil {
 		return "", err
 	}
-	out, err := exec.CommandContext(c.t.Context(), "nsenter", "--target", strings.TrimSpace(string(children)), "--mount", "--uts", "--pid", "--net", "sh", "-euc", script).CombinedOutput()
+	out, err := exec.CommandContext(c.t.Context(), "nsenter", "--target", pid, "--mount", "--uts", "--pid", "--net", "sh", "-euc", script).CombinedOutput()
 	if err != nil {
 		return "", fmt.Errorf("%s: %w\n%s", script, err, out)
 	}

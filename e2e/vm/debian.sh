@@ -1,6 +1,7 @@
 #!/bin/bash
 # Runs a command on the stock kernel of a Debian release, in QEMU without KVM: debian.sh RELEASE FOLDER COMMAND...
-# FOLDER keeps the kernel. The guest sees the files of this machine; what it writes is lost. KERNEL_ARGS has further arguments for the kernel.
+# FOLDER keeps the kernel; without a command, it is only downloaded.
+# The guest sees the files of this machine; what it writes is lost. KERNEL_ARGS has further arguments for the kernel.
 set -euo pipefail
 release=$1 folder=$2/$1
 shift 2
@@ -19,6 +20,7 @@ download() {
 	depmod -b "$folder" "$(ls "$folder/lib/modules")"
 }
 [ -d "$folder/boot" ] || download
+[ $# != 0 ] || exit 0
 version=$(ls "$folder/lib/modules")
 
 # The guest cannot load modules on demand.
