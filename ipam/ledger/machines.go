@@ -1,6 +1,7 @@
 package ledger
 
 import (
+	"bytes"
 	"encoding/json"
 	"errors"
 	"io/fs"
@@ -19,8 +20,24 @@ const MachinesFile = "machines.json"
 
 // savedMachine is an element of MachinesFile.
 type savedMachine struct {
+	// Record is a result of machinePart.
 	Record    ipam.AttachmentRecord `json:"record"`
 	Addresses []ipam.Address        `json:"addresses,omitempty"`
+}
+
+// machinePart returns what MachinesFile has of a record; zero for a container. It leaves out the lease, since each renewal would write
+// the file of all machines.
+func machinePart(r ipam.AttachmentRecord) ipam.AttachmentRecord {
+	if r.Machine.IsZero() {
+		return ipam.AttachmentRecord{}
+	}
+	return ipam.AttachmentRecord{Attachment: r.Attachment, Netns: r.Netns, Owner: r.Owner, PodUID: r.PodUID, MAC: r.MAC, Machine: r.Machine,
+		Addresses: r.Addresses, Since: r.Since}
+}
+
+// changesMachine reports whether a change of a record is one of MachinesFile.
+func changesMachine(old, next ipam.AttachmentRecord) bool {
+	return (!old.Machine.IsZero() || !next.Machine.IsZero()) && !bytes.Equal(encode(machinePart(old)), encode(machinePart(next)))
 }
 
 func (l *Ledger) machinesPath() string { return filepath.Join(l.o.DataDir, MachinesFile) }
@@ -54,7 +71,7 @@ func (l *Ledger) saveMachines(t *tx) error {
 func (t *tx) machines() (all []savedMachine, err error) {
 	records, err := t.attachments(nil)
 	for _, r := range slices.DeleteFunc(records, func(r ipam.AttachmentRecord) bool { return r.Machine.IsZero() }) {
-		m := savedMachine{Record: r}
+		m := savedMachine{Record: machinePart(r)}
 		for _, addr := range r.Addresses {
 			a, err := t.address(r.Tenant, addr)
 			if err != nil {

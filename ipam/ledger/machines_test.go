@@ -48,3 +48,36 @@ func TestRebuildMachine(t *testing.T) {
 		t.Errorf("%s without machines: %v", MachinesFile, err)
 	}
 }
+
+// TestMachinesFileStays: a renewal of a lease does not write the file of all machines, which would wait for the disk under the lock.
+// A take-over does.
+func TestMachinesFileStays(t *testing.T) {
+	t.Parallel()
+	s := newScene(t, "")
+	a, err := s.Allocate(t.Context(), ipam.AllocateRequest{Attachment: att("vm"), Leased: true, Machine: ipam.Machine{Name: "ns/db", UID: "u1", Standby: true}})
+	must(t, err)
+	lease := ipam.Lease{Address: netip.MustParsePrefix("192.0.2.7/24"), Server: netip.MustParseAddr("192.0.2.1")}
+	renew := func() error {
+		r, _, _, err := s.Attachment(t.Context(), a.Record.Attachment)
+		lease.End = lease.End.AddDate(0, 0, 1)
+		return errors.Join(err, s.SetLease(t.Context(), r, &lease))
+	}
+	for _, step := range []struct {
+		name   string
+		do     func() error
+		writes bool
+	}{
+		{"the first lease", renew, true},
+		{"a renewal", renew, false},
+		{"another MTU", func() error {
+			return s.UpdateDerived(t.Context(), att("vm"), func(r *ipam.AttachmentRecord) { r.Derived.MTU = 9000 })
+		}, false},
+		{"a take-over", func() error { return s.TakeOver(t.Context(), att("vm")) }, true},
+	} {
+		must(t, os.RemoveAll(s.machinesPath()))
+		must(t, step.do())
+		if _, err := os.Stat(s.machinesPath()); (err == nil) != step.writes {
+			t.Errorf("%s writes %s: %t, want %t", step.name, MachinesFile, err == nil, step.writes)
+		}
+	}
+}

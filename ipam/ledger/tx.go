@@ -326,7 +326,7 @@ func (t *tx) expire(tenant string) error {
 
 // setAttachment replaces the record old of an attachment with next. A zero record stands for none.
 func (t *tx) setAttachment(old, next ipam.AttachmentRecord) error {
-	t.machinesChanged = t.machinesChanged || !old.Machine.IsZero() || !next.Machine.IsZero()
+	t.machinesChanged = t.machinesChanged || changesMachine(old, next)
 	if old.Attachment != next.Attachment || old.Shared != next.Shared {
 		for _, e := range sharedEntries(old) {
 			if err := t.del(bucketShared, e.key); err != nil {
