@@ -120,10 +120,10 @@ type slimPod struct {
 	resourceVersion string
 }
 
-// slimmer makes slim pods. Those of a workload have equal labels, and share one map, which saves 50 MB for 150,000 pods.
+// slimmer makes slim pods. Those of a workload have equal labels and ports, and share them, which saves 60 MB for 150,000 pods.
 type slimmer struct {
-	// labels has the last map of each hash.
-	labels [1 << 14]atomic.Pointer[map[string]string]
+	// last has the last pod for each hash of labels.
+	last [1 << 14]atomic.Pointer[slimPod]
 }
 
 func (s *slimmer) transform(o any) (any, error) {
@@ -139,12 +139,13 @@ func (s *slimmer) slim(pod *corev1.Pod) *slimPod {
 	for key, value := range p.Labels {
 		hash += xxhash.Sum64String(key + "=" + value)
 	}
-	slot := &s.labels[hash%uint64(len(s.labels))]
-	if last := slot.Load(); last != nil && maps.Equal(*last, p.Labels) {
-		p.Labels = *last
-	} else {
-		slot.Store(new(p.Labels))
+	slot := &s.last[hash%uint64(len(s.last))]
+	if last := slot.Load(); last != nil && maps.Equal(last.Labels, p.Labels) {
+		if p.Labels = last.Labels; slices.Equal(last.Ports, p.Ports) {
+			p.Ports = last.Ports
+		}
 	}
+	slot.Store(p)
 	return p
 }
 

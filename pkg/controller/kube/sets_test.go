@@ -141,3 +141,20 @@ func TestAddressSets(t *testing.T) {
 	pods.events.Stop()
 	testutil.Eventually(t, "the error of the watch", func() bool { return fmt.Sprint(sets.Err()) == "cannot watch the pods: forbidden" })
 }
+
+// TestSlimmer: pods share labels and ports in memory if these are equal, and only then.
+func TestSlimmer(t *testing.T) {
+	t.Parallel()
+	s := new(slimmer)
+	slim := func(port int32) *slimPod {
+		return s.slim(&corev1.Pod{ObjectMeta: metav1.ObjectMeta{Labels: map[string]string{"app": "web"}},
+			Spec: corev1.PodSpec{Containers: []corev1.Container{{Ports: []corev1.ContainerPort{{Name: "http", ContainerPort: port}}}}}})
+	}
+	first, second, other := slim(80), slim(80), slim(8080)
+	if first.Labels["mark"] = "x"; second.Labels["mark"] != "x" || &first.Ports[0] != &second.Ports[0] {
+		t.Error("equal pods have copies of their labels or ports")
+	}
+	if got := other.Ports[0].ContainerPort; got != 8080 {
+		t.Errorf("a pod with the port 8080 has %d", got)
+	}
+}
