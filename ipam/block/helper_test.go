@@ -344,3 +344,11 @@ func (n *testNode) addFor(container int, req Request) ([]netip.Addr, error) {
 	}
 	return nil, fmt.Errorf("%s has no address after a claim", n.Node)
 }
+
+// pointers returns records as Cache.AllBlocks does.
+func pointers(records []datastore.Block) (out []*datastore.Block) {
+	for i := range records {
+		out = append(out, &records[i])
+	}
+	return out
+}

@@ -98,7 +98,7 @@ func earlier(a, b time.Time) time.Time {
 //
 // StickyFor counts from when EndReservations first read the record: ReservedAt may be wrong, because the clocks of hosts may be wrong
 // after a boot.
-func (l *Leader) EndReservations(ctx context.Context, records []datastore.Block, limit int) (next time.Time, errs error) {
+func (l *Leader) EndReservations(ctx context.Context, records []*datastore.Block, limit int) (next time.Time, errs error) {
 	pools, before, best := l.Pools(), l.reservedSince, bestReservations(records)
 	l.reservedSince = make(map[int64]time.Time)
 	for _, r := range records {
@@ -121,11 +121,11 @@ func (l *Leader) EndReservations(ctx context.Context, records []datastore.Block,
 				next = earlier(next, since.Add(p.StickyFor))
 			}
 		case l.OwnerExists != nil:
-			lasts, err = l.OwnerExists(ctx, r)
+			lasts, err = l.OwnerExists(ctx, *r)
 		}
 		if err == nil && !lasts {
 			limit--
-			err = l.Datastore.DeleteBlock(ctx, r)
+			err = l.Datastore.DeleteBlock(ctx, *r)
 		}
 		if isUnavailable(err) || lasts && err != nil {
 			limit = 0
@@ -143,19 +143,19 @@ type ownerInterface struct {
 	is4               bool
 }
 
-func interfaceOf(r datastore.Block) ownerInterface {
+func interfaceOf(r *datastore.Block) ownerInterface {
 	return ownerInterface{r.Pool, r.Owner, r.Reservation.Interface, r.CIDR.Addr().Is4()}
 }
 
 // bestReservations returns the block that each interface keeps. One that a node holds for an ADD does not count yet.
-func bestReservations(records []datastore.Block) map[ownerInterface]*datastore.Block {
+func bestReservations(records []*datastore.Block) map[ownerInterface]*datastore.Block {
 	best := make(map[ownerInterface]*datastore.Block)
-	for i, r := range records {
+	for _, r := range records {
 		if r.Reservation.IsZero() || r.Deleting || r.Node != "" && !r.InUse {
 			continue
 		}
-		if key := interfaceOf(r); best[key] == nil || CompareReservations(r, *best[key]) < 0 {
-			best[key] = &records[i]
+		if key := interfaceOf(r); best[key] == nil || CompareReservations(*r, *best[key]) < 0 {
+			best[key] = r
 		}
 	}
 	return best

@@ -26,7 +26,7 @@ func (c *cluster) endReservations(exists func(owner string) bool) {
 	c.Helper()
 	l := c.leader()
 	l.OwnerExists = func(_ context.Context, r datastore.Block) (bool, error) { return exists(r.Owner), nil }
-	if _, err := l.EndReservations(c.Context(), c.records(), 100); err != nil {
+	if _, err := l.EndReservations(c.Context(), pointers(c.records()), 100); err != nil {
 		c.Error(err)
 	}
 }

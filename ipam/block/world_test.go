@@ -299,7 +299,7 @@ func (x *runner) run(w *world, me int) {
 		x.l.RemoveNode(ctx, testNodes[h.op.owner+1], x.knownOff)
 	case endReservations:
 		records, _ := m.list(ctx, datastore.Selector{})
-		x.l.EndReservations(ctx, records, 1)
+		x.l.EndReservations(ctx, pointers(records), 1)
 	case recoverAll:
 		m.Recover(ctx)
 	}

@@ -99,6 +99,10 @@ func (c *Cache) SelectBlocks(user string, selectors ...Selector) { c.blocks.set(
 // list is complete.
 func (c *Cache) Blocks(s Selector) (all []Block, ok bool) { return c.blocks.get(s) }
 
+// AllBlocks returns all blocks, sorted by name, if all are selected; else nil. They are the cache's own, as with Block: copies of
+// 150,000 take 50 MB.
+func (c *Cache) AllBlocks() []*Block { return c.blocks.collection(Selector{}).own() }
+
 // Block returns the block of a name if all are selected; else, or if there is none, nil. It is the cache's own copy, so it takes
 // no memory to keep.
 func (c *Cache) Block(name string) *Block { return c.blocks.collection(Selector{}).named(name) }
@@ -320,7 +324,8 @@ type collection[T interface{ meta() Meta }] struct {
 
 	mu      sync.Mutex
 	objects map[string]*T   // which do not change
-	sorted  []T             // nil after a list
+	sorted  []*T            // nil after a list
+	copies  []T             // of sorted; nil until all is called for it
 	stale   map[string]bool // the names whose objects have changed since sorted was made
 	invalid map[string]*InvalidObject
 	listed  bool
@@ -383,29 +388,51 @@ func (c *collection[T]) endBatch(revision int64) {
 	}
 }
 
+// all returns copies of the objects, sorted by name. It returns the same slice until they change.
 func (c *collection[T]) all() []T {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	if c.sortLocked(); c.copies == nil {
+		c.copies = make([]T, len(c.sorted))
+		for i, o := range c.sorted {
+			c.copies[i] = *o
+		}
+	}
+	return c.copies
+}
+
+// own is all without copies. It returns nil if c is nil.
+func (c *collection[T]) own() []*T {
+	if c == nil {
+		return nil
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.sortLocked()
+	return c.sorted
+}
+
+// sortLocked brings sorted up to date. Callers have the old slice, so it makes a new one.
+func (c *collection[T]) sortLocked() {
 	if c.sorted != nil && len(c.stale) == 0 {
-		return slices.Clip(c.sorted)
+		return
 	}
 	// Only the names that have changed are sorted: all of 150,000 blocks take 0.3 s.
 	names := maps.Keys(c.stale)
 	if c.sorted == nil {
 		names = maps.Keys(c.objects)
 	}
-	next, rest := make([]T, 0, len(c.objects)), c.sorted
+	next, rest := make([]*T, 0, len(c.objects)), c.sorted
 	for _, name := range slices.Sorted(names) {
-		i, found := slices.BinarySearchFunc(rest, name, func(o T, name string) int { return strings.Compare(o.meta().Name, name) })
+		i, found := slices.BinarySearchFunc(rest, name, func(o *T, name string) int { return strings.Compare((*o).meta().Name, name) })
 		if next, rest = append(next, rest[:i]...), rest[i:]; found {
 			rest = rest[1:]
 		}
 		if o, exists := c.objects[name]; exists {
-			next = append(next, *o)
+			next = append(next, o)
 		}
 	}
-	c.sorted, c.stale = append(next, rest...), make(map[string]bool)
-	return slices.Clip(c.sorted)
+	c.sorted, c.copies, c.stale = slices.Clip(append(next, rest...)), nil, make(map[string]bool)
 }
 
 // listAndWatch lists the objects and watches them, until ctx ends. A watch that was only interrupted resumes.

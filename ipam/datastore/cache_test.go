@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"net/netip"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -257,6 +258,10 @@ func TestCacheResumes(t *testing.T) {
 					t.Errorf("listed again: %t, %+v", listed.Load(), c.Status())
 				}
 				got, _ := c.Blocks(datastore.Selector{})
+				own := c.AllBlocks()
+				if !slices.EqualFunc(got, own, func(b datastore.Block, p *datastore.Block) bool { return p == c.Block(b.Name) }) {
+					t.Errorf("AllBlocks has %v, want the cache's own of %+v", own, got)
+				}
 				want, err := client.Blocks(t.Context(), datastore.Selector{})
 				if diff := cmp.Diff(want, got, cmpNetip); diff != "" || err != nil {
 					t.Errorf("%v (-want +got)\n%s", err, diff)

@@ -47,13 +47,13 @@ func (c *cluster) removedAddresses(p datastore.Pool, loaded ipam.Pool) (out remo
 		_, _, allowed := loaded.FindRequested(cidr.Addr())
 		return !allowed
 	}
-	var blocks []datastore.Block
+	var blocks []*datastore.Block
 	for _, b := range c.blocksOf[p.UID] {
 		if b.Node != "" && isRemoved(b.CIDR) {
 			blocks = append(blocks, b)
 		}
 	}
-	slices.SortFunc(blocks, func(a, b datastore.Block) int { return a.CIDR.Addr().Compare(b.CIDR.Addr()) })
+	slices.SortFunc(blocks, func(a, b *datastore.Block) int { return a.CIDR.Addr().Compare(b.CIDR.Addr()) })
 	for _, b := range blocks {
 		held.AddPrefix(b.CIDR) // also if it is not in use: the node may have allocated from it a moment ago
 		// A quarantined address has no owner and no MAC. Another machine uses it, perhaps the new gateway.
@@ -100,7 +100,7 @@ func addressesOf(p ipam.Pool) (*netipx.IPSet, map[netip.Addr]bool) {
 }
 
 // describe says who uses a block. Only its node knows that of a block of several addresses.
-func (c *cluster) describe(b datastore.Block) string {
+func (c *cluster) describe(b *datastore.Block) string {
 	if !b.CIDR.IsSingleIP() {
 		return fmt.Sprintf("%s on %s", b.CIDR, c.hostname(b.Node))
 	}

@@ -27,8 +27,7 @@ func (t *term) syncClaims(c *cluster) {
 		is4   bool
 	}
 	best := make(map[family]*datastore.Block)
-	for i := range c.blocks {
-		b := &c.blocks[i]
+	for _, b := range c.blocks {
 		if b.Reservation.Kind != ipam.OwnerIPAMClaim || !b.InUse && !b.Reservation.Used {
 			continue
 		}

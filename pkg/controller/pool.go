@@ -89,7 +89,7 @@ func (c *cluster) poolStatus(p datastore.Pool) (v1alpha1.IPPoolStatus, datastore
 }
 
 // quotaExcess says which quotas of a pool are exceeded; "" for none.
-func quotaExcess(p datastore.Pool, blocks []datastore.Block) string {
+func quotaExcess(p datastore.Pool, blocks []*datastore.Block) string {
 	quota := p.Spec.Quota
 	if quota == (v1alpha1.Quota{}) {
 		return ""
@@ -134,7 +134,7 @@ func (t *term) writePoolStatus(ctx context.Context, p datastore.Pool, s v1alpha1
 }
 
 // count returns a status that has the numbers of a pool.
-func count(p datastore.Pool, loaded ipam.Pool, blocks []datastore.Block) (s v1alpha1.IPPoolStatus) {
+func count(p datastore.Pool, loaded ipam.Pool, blocks []*datastore.Block) (s v1alpha1.IPPoolStatus) {
 	nodes := make(map[datastore.NodeID]bool)
 	for _, b := range blocks {
 		if b.Node != "" {
@@ -142,7 +142,7 @@ func count(p datastore.Pool, loaded ipam.Pool, blocks []datastore.Block) (s v1al
 		}
 	}
 	s.Nodes = int32(len(nodes))
-	var taken []netip.Prefix
+	taken := make([]netip.Prefix, 0, len(blocks))
 	for _, b := range blocks {
 		// What a node uses of a larger block is known to the node alone.
 		if !b.CIDR.IsSingleIP() || b.InUse || !b.Reservation.IsZero() {
@@ -221,7 +221,7 @@ func (c *cluster) uses(p datastore.Meta) bool {
 			return true
 		}
 	}
-	return slices.ContainsFunc(c.blocksOf[p.UID], func(b datastore.Block) bool { return b.Node != "" }) ||
+	return slices.ContainsFunc(c.blocksOf[p.UID], func(b *datastore.Block) bool { return b.Node != "" }) ||
 		slices.ContainsFunc(c.networks, func(n datastore.Network) bool {
 			return n.Pool() == p.Name && c.invalid[datastore.NetworkKind][n.Name] == nil
 		})

@@ -78,7 +78,7 @@ func TestCount(t *testing.T) {
 	} {
 		p := datastoretest.Pool("lan", tt.spec)
 		loaded, err := p.IPAM()
-		if got := count(p, loaded, []datastore.Block{{BlockSpec: tt.block}}).Free; err != nil || got != tt.free {
+		if got := count(p, loaded, []*datastore.Block{{BlockSpec: tt.block}}).Free; err != nil || got != tt.free {
 			t.Errorf("%s: %d addresses are free, want %d: %v", tt.spec, got, tt.free, err)
 		}
 	}
@@ -404,7 +404,7 @@ func TestPoolGone(t *testing.T) {
 		f.wantBlock(ofInvalid, "reserved")
 
 		stop()
-		f.must((&term{Controller: c}).deleteOrphans(f.Context(), []datastore.Block{ofNew})) // as if the cache lacked the pool
+		f.must((&term{Controller: c}).deleteOrphans(f.Context(), []*datastore.Block{&ofNew})) // as if the cache lacked the pool
 		f.wantBlock(ofNew, "reserved")
 	})
 }

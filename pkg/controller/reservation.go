@@ -20,7 +20,7 @@ const maxDeletions = 100
 
 // deleteReservations deletes the reserved blocks whose owners are gone, and those of pools that are gone.
 func (t *term) deleteReservations(ctx context.Context, c *cluster) {
-	if slices.ContainsFunc(c.blocks, func(b datastore.Block) bool { return b.Node == "" }) {
+	if slices.ContainsFunc(c.blocks, func(b *datastore.Block) bool { return b.Node == "" }) {
 		t.try(ctx, "end reservations", "", func() error {
 			if t.kubernetes != nil {
 				t.blocks.OwnerExists = t.kubernetes.OwnerExists
@@ -36,7 +36,7 @@ func (t *term) deleteReservations(ctx context.Context, c *cluster) {
 			continue
 		}
 		// A node releases those that it holds. If it was removed, removeNodes does.
-		reserved := slices.DeleteFunc(slices.Clone(blocks), func(b datastore.Block) bool { return b.Node != "" })
+		reserved := slices.DeleteFunc(slices.Clone(blocks), func(b *datastore.Block) bool { return b.Node != "" })
 		if len(reserved) > 0 {
 			t.try(ctx, "delete reservations of a deleted pool", reserved[0].PoolName+" "+uid, func() error { return t.deleteOrphans(ctx, reserved) })
 		}
@@ -44,7 +44,7 @@ func (t *term) deleteReservations(ctx context.Context, c *cluster) {
 }
 
 // deleteOrphans deletes blocks of one pool if that is gone. They have the names that a new pool of that name needs.
-func (t *term) deleteOrphans(ctx context.Context, blocks []datastore.Block) error {
+func (t *term) deleteOrphans(ctx context.Context, blocks []*datastore.Block) error {
 	// The cache may have the blocks of a new pool before the pool.
 	pool, err := t.conf.Backend.Get(ctx, datastore.PoolKind, blocks[0].PoolName)
 	if err != nil && !errors.Is(err, datastore.ErrNotFound) || pool.UID == blocks[0].Pool {
@@ -55,7 +55,7 @@ func (t *term) deleteOrphans(ctx context.Context, blocks []datastore.Block) erro
 		t.wakeAt(time.Now())
 	}
 	for _, b := range blocks {
-		if err := t.client.DeleteBlock(ctx, b); err != nil && !errors.Is(err, datastore.ErrConflict) {
+		if err := t.client.DeleteBlock(ctx, *b); err != nil && !errors.Is(err, datastore.ErrConflict) {
 			return err
 		}
 	}
@@ -65,7 +65,7 @@ func (t *term) deleteOrphans(ctx context.Context, blocks []datastore.Block) erro
 // withNotReserved returns conditions with or without ConditionNotReserved. Only an ADD reserves an address, so the owners that ran
 // when a pool became sticky have none.
 func (t *term) withNotReserved(conditions []metav1.Condition, c *cluster, p datastore.Pool) []metav1.Condition {
-	var lacking []datastore.Block
+	var lacking []*datastore.Block
 	for _, b := range c.blocksOf[p.UID] {
 		if !p.Spec.Sticky || !b.InUse || b.Node == "" || b.Owner == "" || !b.Reservation.IsZero() {
 			continue
@@ -85,7 +85,7 @@ func (t *term) withNotReserved(conditions []metav1.Condition, c *cluster, p data
 		meta.RemoveStatusCondition(&conditions, v1alpha1.ConditionNotReserved)
 		return conditions
 	}
-	slices.SortFunc(lacking, func(a, b datastore.Block) int { return a.CIDR.Compare(b.CIDR) })
+	slices.SortFunc(lacking, func(a, b *datastore.Block) int { return a.CIDR.Compare(b.CIDR) })
 	var names []string
 	for _, b := range lacking[:min(len(lacking), maxNames)] {
 		names = append(names, c.describe(b))

@@ -43,9 +43,9 @@ type cluster struct {
 	networks []datastore.Network
 	nodes    []datastore.Node
 	states   []datastore.NodeState
-	blocks   []datastore.Block
+	blocks   []*datastore.Block
 	// blocksOf has the blocks by the UID of their pool.
-	blocksOf map[string][]datastore.Block
+	blocksOf map[string][]*datastore.Block
 	// invalid has the objects that cannot be decoded. The lists above may have an earlier version of them.
 	invalid map[datastore.Kind]map[string]*datastore.InvalidObject
 	// disabled has the pools that are not in use, by name.
@@ -79,9 +79,9 @@ func (t *term) sync(ctx context.Context) {
 
 func (t *term) read(invalid []*datastore.InvalidObject) *cluster {
 	c := &cluster{pools: t.cache.Pools(), networks: t.cache.Networks(), nodes: t.cache.Nodes(),
-		blocksOf: make(map[string][]datastore.Block), invalid: make(map[datastore.Kind]map[string]*datastore.InvalidObject)}
+		blocksOf: make(map[string][]*datastore.Block), invalid: make(map[datastore.Kind]map[string]*datastore.InvalidObject)}
 	c.states, _ = t.cache.NodeStates(datastore.Selector{})
-	c.blocks, _ = t.cache.Blocks(datastore.Selector{})
+	c.blocks = t.cache.AllBlocks()
 	for i, b := range c.blocks {
 		// The names of blocks begin with that of their pool, so a pool mostly has one part of the list, which needs no copy.
 		if own := c.blocksOf[b.Pool]; own == nil || &own[0] == &c.blocks[i-len(own)] {
