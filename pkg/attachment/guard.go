@@ -106,7 +106,7 @@ func (a *attempt) guardEndpoint() guard.Endpoint {
 		Rate: a.RuntimeConfig.Bandwidth.EgressRate / 8 * percent / 100, HasQdisc: a.RuntimeConfig.Bandwidth.IngressRate > 0,
 	}
 	if a.lease != nil {
-		e.DHCPServer = a.lease.Server
+		e.DHCPServer, e.LeaseEnd = a.lease.Server, a.lease.End
 	}
 	for _, r := range a.allowedMACs {
 		e.AllowedMACs = append(e.AllowedMACs, guard.MACRange(r))

@@ -40,19 +40,30 @@ func Broadcast() Peer {
 type Socket struct{ file *os.File }
 
 // Open opens a socket on a link of the thread's network namespace.
-func Open(index int) (*Socket, error) {
+func Open(index int) (*Socket, error) { return open(index, nil) }
+
+// OpenHostEnd opens a socket on the host end of a veth pair. It receives what goes to the container, and nothing that this sends.
+func OpenHostEnd(index int) (*Socket, error) {
+	const packetType = 0xfffff000 + 4 // SKF_AD_OFF + SKF_AD_PKTTYPE
+	return open(index, []unix.SockFilter{{Code: load | unix.BPF_W, K: packetType}, {Code: equals, K: unix.PACKET_OUTGOING, Jt: 1}, {Code: unix.BPF_RET}})
+}
+
+// Instructions of socket filters.
+const load, equals = unix.BPF_LD | unix.BPF_ABS, unix.BPF_JMP | unix.BPF_JEQ | unix.BPF_K
+
+// open opens a socket whose filter begins with some instructions.
+func open(index int, first []unix.SockFilter) (*Socket, error) {
 	fd, err := unix.Socket(unix.AF_PACKET, unix.SOCK_RAW|unix.SOCK_NONBLOCK|unix.SOCK_CLOEXEC, 0)
 	if err != nil {
 		return nil, fmt.Errorf("packet socket: %w", err)
 	}
-	const load, equals = unix.BPF_LD | unix.BPF_ABS, unix.BPF_JMP | unix.BPF_JEQ | unix.BPF_K
-	filter := []unix.SockFilter{ // ip and udp dst port 68
+	filter := slices.Concat(first, []unix.SockFilter{ // ip and udp dst port 68
 		{Code: load | unix.BPF_H, K: 12}, {Code: equals, K: unix.ETH_P_IP, Jf: 6},
 		{Code: load | unix.BPF_B, K: ethernetHeader + 9}, {Code: equals, K: unix.IPPROTO_UDP, Jf: 4},
 		{Code: unix.BPF_LDX | unix.BPF_B | unix.BPF_MSH, K: ethernetHeader},
 		{Code: unix.BPF_LD | unix.BPF_H | unix.BPF_IND, K: ethernetHeader + 2}, {Code: equals, K: clientPort, Jf: 1},
 		{Code: unix.BPF_RET, K: ethernetHeader + MaxMessage}, {Code: unix.BPF_RET},
-	}
+	})
 	err = unix.SetsockoptSockFprog(fd, unix.SOL_SOCKET, unix.SO_ATTACH_FILTER, &unix.SockFprog{Len: uint16(len(filter)), Filter: &filter[0]})
 	if err == nil { // a socket for IPv4 alone would not get the frames that a bridge takes
 		all := binary.NativeEndian.Uint16(binary.BigEndian.AppendUint16(nil, unix.ETH_P_ALL))
@@ -83,6 +94,9 @@ func (s *Socket) Receive(deadline time.Time) (message []byte, from net.HardwareA
 	}
 	for frame := make([]byte, ethernetHeader+MaxMessage); ; {
 		n, err := s.file.Read(frame)
+		if errors.Is(err, unix.ENETDOWN) { // said once; a host end is down while its parent has no carrier
+			continue
+		}
 		if err != nil {
 			return nil, nil, err
 		}

@@ -78,7 +78,7 @@ type bpfEndpoint struct {
 	Addresses     [4]bpfAddress
 	EtherTypes    [8]uint16
 	DhcpServer    uint32
-	_             [4]byte
+	LeaseEnd      uint32
 }
 
 type bpfFlag uint32
@@ -280,7 +280,8 @@ const (
 	bpfReasonPASSIVE             bpfReason = 20
 	bpfReasonPOD_OF_MACHINE      bpfReason = 21
 	bpfReasonTENTATIVE           bpfReason = 22
-	bpfReasonREASONS             bpfReason = 23
+	bpfReasonLEASE_ENDED         bpfReason = 23
+	bpfReasonREASONS             bpfReason = 24
 )
 
 type bpfRuleKey struct {

@@ -46,6 +46,7 @@ var reasons = [bpfReasonREASONS]Reason{
 	bpfReasonPASSIVE:         {Name: "passive port", Advice: "the virtual machine runs on another node, before or after a live migration"},
 	bpfReasonPOD_OF_MACHINE:  {Name: "pod of a machine", Advice: "the bridge in the pod of a virtual machine has looked for routers or neighbours, or answered DHCP; the machine is not affected"},
 	bpfReasonTENTATIVE:       {Name: "tentative address", Advice: "guard has yet to find that no other station has the link-local address of the virtual machine, or one has it"},
+	bpfReasonLEASE_ENDED:     {Name: "lease ended", Advice: "the DHCP lease of the address was not renewed in time; see: underlayctl status"},
 }
 
 // Reasons returns why packets are dropped.

@@ -6,8 +6,7 @@ import (
 	"net"
 	"net/netip"
 	"slices"
-
-	"github.com/cilium/ebpf"
+	"time"
 
 	"github.com/underlay-cni/underlay/pkg/rtnl"
 )
@@ -45,6 +44,8 @@ type Endpoint struct {
 	DHCPClient bool
 	// DHCPServer has leased it its IPv4 address. Requests to that server need no rule of a policy.
 	DHCPServer netip.Addr
+	// LeaseEnd, unless it is zero, is when it may no longer send with that address.
+	LeaseEnd time.Time
 	// HostAccess: it may send to any address through the host, not only to the subnets that the host has on the parent.
 	HostAccess bool
 	// Rate limits what the container sends, in bytes per second; 0: no limit.
@@ -144,7 +145,7 @@ func (e Endpoint) flags() (flags bpfFlag) {
 func (g *Guard) writeEntries(w *writer, e Endpoint) bpfEndpoint {
 	index := uint32(e.Index)
 	entry := bpfEndpoint{Parent: uint32(e.Parent.Index), Flags: e.flags(), Mac: mac6(e.MAC), ParentMac: mac6(e.Parent.MAC), Rate: e.Rate,
-		DhcpServer: toIPv4(e.DHCPServer)}
+		DhcpServer: toIPv4(e.DHCPServer), LeaseEnd: lastSecond(e.LeaseEnd)}
 	if e.Bridge.Index != 0 {
 		entry.Bridge, entry.ParentMac = uint32(e.Bridge.Index), mac6(e.Bridge.MAC)
 	}
@@ -186,16 +187,6 @@ func (g *Guard) writeEntries(w *writer, e Endpoint) bpfEndpoint {
 	}
 	g.publishAddresses(w, index, entry, allowed)
 	return entry
-}
-
-// SetDHCPServer changes Endpoint.DHCPServer. The error wraps ErrNoEndpoint if the endpoint is gone.
-func (g *Guard) SetDHCPServer(index int, server netip.Addr) error {
-	e, err := g.endpoint(index)
-	if err != nil {
-		return err
-	}
-	e.DhcpServer = toIPv4(server)
-	return put(g.maps.Endpoints, uint32(index), &e, ebpf.UpdateExist)
 }
 
 // addCounters adds the entries that the programs write for an endpoint.

@@ -2,6 +2,7 @@ package guard
 
 import (
 	"net/netip"
+	"time"
 
 	"github.com/cilium/ebpf"
 )
@@ -24,4 +25,22 @@ func (g *Guard) SetLeased(index int, p netip.Prefix) error {
 	w.do(func() error { return put(g.maps.Endpoints, uint32(index), &e, ebpf.UpdateExist) })
 	g.publishAddresses(&w, uint32(index), e, nil)
 	return w.err
+}
+
+// ExtendLease changes Endpoint.DHCPServer and Endpoint.LeaseEnd. The error wraps ErrNoEndpoint if the endpoint is gone.
+func (g *Guard) ExtendLease(index int, server netip.Addr, end time.Time) error {
+	e, err := g.endpoint(index)
+	if err != nil {
+		return err
+	}
+	e.DhcpServer, e.LeaseEnd = toIPv4(server), lastSecond(end)
+	return put(g.maps.Endpoints, uint32(index), &e, ebpf.UpdateExist)
+}
+
+// lastSecond returns a time on the clock of the programs, rounded up; 0 only for the zero time.
+func lastSecond(t time.Time) uint32 {
+	if t.IsZero() {
+		return 0
+	}
+	return uint32(max(1, int64(monotonic())+int64(time.Until(t)/time.Second)+1))
 }

@@ -5,6 +5,7 @@ import (
 	"net/netip"
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/cilium/ebpf"
 	"golang.org/x/sys/unix"
@@ -244,10 +245,25 @@ func TestLessor(t *testing.T) {
 	offer := dhcp(67, 68, "abcd").with(relay, 0)
 	offer.to = "192.0.2.77"
 	one.run("before the lease", []step{in(offer), notOut(dhcp(68, 67, "efgh").with(server, 0)), notOut(dhcp(68, 67, "efgh").with("0.0.0.0", 0))})
-	must(t, g.SetDHCPServer(one.Index, netip.MustParseAddr(server)))
+	must(t, g.ExtendLease(one.Index, netip.MustParseAddr(server), time.Now().Add(time.Hour)))
 	one.run("renewal", []step{
 		notIn(dhcp(67, 68, "efgh").with(server, 0)), out(dhcp(68, 67, "efgh").with(server, 0)), in(dhcp(67, 68, "efgh").with(server, 0)),
 		notOut(dhcp(68, 67, "efgh").with(relay, 0)), notOut(dhcp(69, 67, "efgh").with(server, 0)), notOut(dhcp(68, 53, "efgh").with(server, 0)),
 		notOut(segment(68, 67, synFlag, 1, 0, "").with(server, 0)), notIn(dhcp(67, 68, "ijkl").with(server, 0)),
 	})
+}
+
+// TestLeaseEnd: after the end of its lease, a container can only ask for the address.
+func TestLeaseEnd(t *testing.T) {
+	g, _, all := newStations(t, func(e *Endpoint) { e.LeaseEnd = time.Now().Add(-time.Minute) })
+	one := all[0]
+	arp := func(from ...byte) []byte {
+		return slices.Concat(broadcastMAC, one.MAC, words(unix.ETH_P_ARP, 1, unix.ETH_P_IP, 0x0604, 1), one.MAC, from, make([]byte, 6), []byte{192, 0, 2, 1})
+	}
+	one.run("ended", []step{notOut(message(7, 9, "")), out(dhcp(68, 67, "abcd").with("255.255.255.255", 0))})
+	if one.sendsFrame(arp(192, 0, 2, 1)) || !one.sendsFrame(arp(0, 0, 0, 0)) || one.dropped(bpfReasonLEASE_ENDED) != 2 {
+		t.Error("want that it can probe for the address, and not claim it")
+	}
+	must(t, g.ExtendLease(one.Index, netip.Addr{}, time.Now().Add(time.Hour)))
+	one.run("extended", []step{out(message(7, 9, ""))})
 }

@@ -345,7 +345,7 @@ func TestGuest(t *testing.T) {
 func TestLessorOnHost(t *testing.T) {
 	h := newSite(t).hosts[0]
 	end, err := h.handle.LinkByName("ul-eth0")
-	must(t, errors.Join(err, h.guard.SetDHCPServer(end.Index, netip.MustParseAddr("192.0.2.1"))))
+	must(t, errors.Join(err, h.guard.ExtendLease(end.Index, netip.MustParseAddr("192.0.2.1"), time.Time{})))
 	var server, client *net.UDPConn
 	must(t, h.ns.Do(func() (err error) { server, err = net.ListenUDP("udp4", &net.UDPAddr{Port: 67}); return err }))
 	defer server.Close()

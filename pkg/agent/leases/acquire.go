@@ -188,7 +188,21 @@ func open(ctx context.Context, a ipam.AttachmentRecord) (e *exchange, done func(
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	context.AfterFunc(ctx, func() { e.socket.Close() }) // not in the caller's time: the kernel waits for a grace period of RCU
-	return e, func() { cancel(); e.ns.Close() }, nil
+	done = func() { cancel(); e.ns.Close() }
+	if e.replies = e.socket; !a.Shared.Guard {
+		return e, done, nil
+	}
+	// Guard trusts the lease. On its own link, the container could read the transaction ID, and answer.
+	index, err := hostEnd(a)
+	if err == nil {
+		e.replies, err = dhcp.OpenHostEnd(index)
+	}
+	if err != nil {
+		done()
+		return nil, nil, err
+	}
+	context.AfterFunc(ctx, func() { e.replies.Close() })
+	return e, done, nil
 }
 
 // explain returns the error of an ADD that has got no lease.

@@ -39,9 +39,10 @@ func (r refusal) Error() string { return string(r) }
 // exchange has the messages of one client on its link.
 type exchange struct {
 	ipam.DHCPClient
-	ns     *netns.NS
-	link   rtnl.Link
-	socket *dhcp.Socket
+	ns   *netns.NS
+	link rtnl.Link
+	// socket sends, and replies receives. They may be the same.
+	socket, replies *dhcp.Socket
 	// until is when ask gives up, unless it is zero.
 	until time.Time
 	// ignored says why the last reply was not taken.
@@ -61,7 +62,7 @@ func (e *exchange) ask(ctx context.Context, m *dhcpv4.DHCPv4, to dhcp.Peer, trie
 			deadline, tries = e.until, 0
 		}
 		for {
-			message, from, err := e.socket.Receive(deadline)
+			message, from, err := e.replies.Receive(deadline)
 			if errors.Is(err, os.ErrDeadlineExceeded) {
 				break
 			}

@@ -117,5 +117,8 @@ func (t *Task) follow(ctx context.Context, a ipam.AttachmentRecord) error {
 		return nil
 	}
 	setHalfOver(&l, length)
+	if err := t.withPort(ctx, a, func(g *guard.Guard, index int) error { return g.ExtendLease(index, l.Server, l.End) }); err != nil {
+		return err
+	}
 	return t.Ledger.SetLease(ctx, a, &l)
 }

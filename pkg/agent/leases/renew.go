@@ -81,12 +81,12 @@ func (t *Task) regain(ctx context.Context, e *exchange, a ipam.AttachmentRecord)
 // apply gives a container the lease that has followed that of its record.
 func (t *Task) apply(ctx context.Context, e *exchange, a ipam.AttachmentRecord, l *ipam.Lease) error {
 	l.Address = a.Lease.Address // the runtime has this mask
-	var err error
-	if a.Lease.Lost != "" || l.Server != a.Lease.Server {
-		err = t.withPort(ctx, a, func(g *guard.Guard, index int) error {
-			return errors.Join(g.SetLeased(index, l.Address), g.SetDHCPServer(index, l.Server))
-		})
-	}
+	err := t.withPort(ctx, a, func(g *guard.Guard, index int) error {
+		if err := g.ExtendLease(index, l.Server, l.End); err != nil || a.Lease.Lost == "" {
+			return err
+		}
+		return g.SetLeased(index, l.Address)
+	})
 	if err != nil {
 		return err
 	}
@@ -159,15 +159,7 @@ func (t *Task) withPort(ctx context.Context, a ipam.AttachmentRecord, f func(g *
 	if !a.Shared.Guard {
 		return nil
 	}
-	h, err := rtnl.Open()
-	if err != nil {
-		return err
-	}
-	defer h.Close()
-	end, err := h.LinkByName(attachment.HostVethName(a.Attachment))
-	if errors.Is(err, rtnl.ErrNotFound) {
-		return ledger.ErrNoLink
-	}
+	index, err := hostEnd(a)
 	if err != nil {
 		return err
 	}
@@ -176,5 +168,19 @@ func (t *Task) withPort(ctx context.Context, a ipam.AttachmentRecord, f func(g *
 		return err
 	}
 	defer g.Close()
-	return f(g, end.Index)
+	return f(g, index)
+}
+
+// hostEnd returns the index of the host end of an attachment with guard.
+func hostEnd(a ipam.AttachmentRecord) (int, error) {
+	h, err := rtnl.Open()
+	if err != nil {
+		return 0, err
+	}
+	defer h.Close()
+	end, err := h.LinkByName(attachment.HostVethName(a.Attachment))
+	if errors.Is(err, rtnl.ErrNotFound) {
+		err = ledger.ErrNoLink
+	}
+	return end.Index, err
 }

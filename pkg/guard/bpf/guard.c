@@ -178,10 +178,11 @@ static __always_inline bool may_receive(struct __sk_buff *skb, const struct endp
 	return false;
 }
 
-// deliver gives the frame to a container. bpf_redirect_peer is faster, but bypasses the qdisc of the host end.
-static __always_inline int deliver(struct __sk_buff *skb, const struct endpoint *to, __u32 index)
+// deliver gives the frame to a container. bpf_redirect_peer is faster, but bypasses the host end: its qdisc, and the socket on which
+// the agent waits for DHCP replies.
+static __always_inline int deliver(struct __sk_buff *skb, const struct endpoint *to, __u32 index, const struct packet *packet)
 {
-	if (to->flags & HAS_QDISC)
+	if (to->flags & HAS_QDISC || (packet->protocol == IPPROTO_UDP && packet->destination_port == bpf_htons(DHCP_CLIENT_PORT)))
 		return bpf_redirect(index, 0);
 	bpf_skb_change_type(skb, PACKET_HOST);
 	return bpf_redirect_peer(index, 0);
@@ -411,7 +412,7 @@ static __always_inline int unicast_from_container(struct __sk_buff *skb, const s
 		return TC_ACT_SHOT;
 	if (may_be_first(packet))
 		takes_detour(skb, to, target, packet, false); // ends one with the same ports
-	return deliver(skb, to, target);
+	return deliver(skb, to, target, packet);
 }
 
 // from_container runs at the host end for each frame that the container sends.
@@ -559,7 +560,7 @@ SEC("tc") int from_network(struct __sk_buff *skb)
 		return TC_ACT_SHOT;
 	if (shared)
 		bpf_skb_store_bytes(skb, 0, to->mac, ETH_ALEN, 0);
-	return deliver(skb, to, target);
+	return deliver(skb, to, target, &packet);
 }
 
 // is_from reports whether what the host forwards to a container is from the container owner. A container without guard can set a

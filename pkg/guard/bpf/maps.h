@@ -95,6 +95,7 @@ struct endpoint {
 	struct address addresses[OWN_ADDRESSES];
 	__be16 ether_types[ETHER_TYPES]; // that pass besides ARP and IP
 	__be32 dhcp_server; // of its lease
+	__u32 lease_end;    // the last second in which it may use addresses[1]; 0 without a lease
 };
 MAP(endpoints, BPF_MAP_TYPE_HASH, __u32, struct endpoint, MAX_ENDPOINTS, 0);
 
@@ -390,6 +391,7 @@ enum reason { // drop.go explains them
 	PASSIVE,
 	POD_OF_MACHINE,
 	TENTATIVE,
+	LEASE_ENDED,
 	REASONS,
 };
 

@@ -243,6 +243,14 @@ static __always_inline enum reason check_udp(struct __sk_buff *skb, const struct
 	return PASS;
 }
 
+// outlives_lease reports whether the packet is from a leased address that the server may have given to another machine. The agent may
+// still ask for it.
+static __always_inline bool outlives_lease(const struct endpoint *endpoint, const struct packet *packet)
+{
+	return endpoint->lease_end && seconds() > endpoint->lease_end && is_ipv4(&packet->source) &&
+	       equal_addresses(&packet->source, &endpoint->addresses[1]) && !is_dhcp_request(packet);
+}
+
 // check_offload checks what happens to the frame after the programs have seen it. With CAP_NET_RAW, a container can ask for a
 // checksum at any place, and for any kind of segmentation. Neither may change what the programs read. A tunnel in the
 // container has its checksum in the inner packet.
@@ -284,6 +292,8 @@ __noinline enum reason check_sender(struct __sk_buff *skb, const struct endpoint
 		return PROTOCOL;
 	if (!may_use_mac(endpoint, index, &packet->ethernet.source))
 		return SOURCE_MAC;
+	if (outlives_lease(endpoint, packet))
+		return LEASE_ENDED;
 	enum reason reason = check_offload(skb, packet);
 	if (reason != PASS)
 		return reason;
