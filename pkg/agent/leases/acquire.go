@@ -101,8 +101,41 @@ func (t *Task) declineIfUsed(ctx context.Context, e *exchange, a ipam.Attachment
 		return err
 	}
 	text := fmt.Sprintf("server %s has leased %s, which %s uses", l.Server, addr, user)
+	if !t.mayDecline(addr, user) {
+		text += fmt.Sprintf(", like %d other addresses; if that is a router with proxy ARP, set conflictDetection to off", maxDeclines)
+		t.event(api.AddressConflict, a, addr, text)
+		return errors.New(text)
+	}
 	t.event(api.AddressConflict, a, addr, text+"; it is declined")
 	return cmp.Or(e.decline(l), error(refusal(text)))
+}
+
+// maxDeclines is how many addresses are declined for one user within declinePeriod. A server takes each out of its range, Kea for
+// a day, so a station that answers all probes would leave the whole network without addresses within minutes.
+const maxDeclines, declinePeriod = 4, time.Hour
+
+// conflict is an address that somebody else uses.
+type conflict struct {
+	addr netip.Addr
+	user string
+}
+
+// mayDecline reports whether an address may be declined, and counts it.
+func (t *Task) mayDecline(addr netip.Addr, user string) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	others := 0
+	for c, at := range t.declined {
+		if time.Since(at) > declinePeriod {
+			delete(t.declined, c)
+		} else if c.user == user && c.addr != addr {
+			others++
+		}
+	}
+	if others < maxDeclines {
+		t.declined[conflict{addr, user}] = time.Now()
+	}
+	return others < maxDeclines
 }
 
 // takeFromEnded takes an address from a container that has ended without a DEL, such as an earlier one of the same owner. It

@@ -52,6 +52,7 @@ type Task struct {
 
 	mu       sync.Mutex
 	attempts map[ipam.AttachmentID]*attempt
+	declined map[conflict]time.Time
 }
 
 // attempt is the last one to maintain a lease.
@@ -66,7 +67,7 @@ type attempt struct {
 
 // New makes a Task.
 func New(c Config) *Task {
-	t := &Task{Config: c, timeout: client.LeaseTimeout,
+	t := &Task{Config: c, timeout: client.LeaseTimeout, declined: make(map[conflict]time.Time),
 		leases: prometheus.NewGaugeVec(prometheus.GaugeOpts{Name: "underlay_dhcp_leases",
 			Help: "DHCP leases of containers: bound, overdue (a renewal has failed) or lost."}, []string{"state"}),
 		exchanges: prometheus.NewCounterVec(prometheus.CounterOpts{Name: "underlay_dhcp_exchanges_total",

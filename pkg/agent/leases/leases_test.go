@@ -321,3 +321,20 @@ func TestManyAtOnce(t *testing.T) {
 		return len(all) == n && !slices.ContainsFunc(all, func(r ipam.AddressRecord) bool { return r.LeaseEnd.Before(added.Add(800 * time.Second)) })
 	})
 }
+
+// TestProxyARP: a router that answers for all addresses does not make the agent decline the range of the server.
+func TestProxyARP(t *testing.T) {
+	s := newSite(t, 1)
+	s.timeout = 2 * time.Minute
+	testutil.Batch(t, s.server, "ip", "link set lo up\nroute add local 10.0.0.0/24 dev lo\n")
+	for range 2 {
+		if _, err := s.add(attachmentOf("a", 0)); err == nil || !strings.Contains(err.Error(), "proxy ARP") {
+			t.Errorf("error %v", err)
+		}
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if n := strings.Count(strings.Join(s.seen, " "), "DECLINE"); n != 4 {
+		t.Errorf("%d addresses were declined", n)
+	}
+}
