@@ -120,6 +120,8 @@ func (l *Leader) EndReservations(ctx context.Context, records []*datastore.Block
 			if lasts = !elapsed(l.Now(), since, p.StickyFor); lasts {
 				next = earlier(next, since.Add(p.StickyFor))
 			}
+		case isRestored(r) && !elapsed(l.Now(), since, restoreTimeout):
+			next = earlier(next, since.Add(restoreTimeout))
 		case l.OwnerExists != nil:
 			lasts, err = l.OwnerExists(ctx, *r)
 		}
@@ -136,6 +138,12 @@ func (l *Leader) EndReservations(ctx context.Context, records []*datastore.Block
 	}
 	return next, errs
 }
+
+// restoreTimeout is how long a restored reservation waits for its owner to be restored, too.
+const restoreTimeout = time.Hour
+
+// isRestored reports whether a record was created from a backup. A node creates one as its holder, and ReservedAt comes with a later write.
+func isRestored(r *datastore.Block) bool { return r.Generation == 1 && !r.ReservedAt.IsZero() }
 
 // ownerInterface is what may have one reserved address.
 type ownerInterface struct {

@@ -67,6 +67,31 @@ func TestReservation(t *testing.T) {
 	}
 }
 
+// TestRestoredReservation: a reservation that is restored before its owner waits for it, but not for ever.
+func TestRestoredReservation(t *testing.T) {
+	c := newCluster(t, 1, "sticky: true", "10.5.0.0/30")
+	c.mustAdd(0, 1, nil)
+	c.sync()
+	c.nodes[0].ledger.release(1)
+	c.sync()
+	backup := c.reserved()[0]
+	l := c.leader()
+	l.OwnerExists = func(context.Context, datastore.Block) (bool, error) { return false, nil }
+	want := func(when string, n int, next time.Time) {
+		t.Helper()
+		if at, err := l.EndReservations(t.Context(), pointers(c.records()), 100); err != nil || len(c.reserved()) != n || !at.Equal(next) {
+			t.Fatalf("%s: %+v, again at %s, %v", when, c.reserved(), at, err)
+		}
+	}
+	want("the owner is deleted", 0, time.Time{})
+	if _, err := l.Datastore.CreateBlock(t.Context(), backup.BlockSpec); err != nil {
+		t.Fatal(err)
+	}
+	want("restored", 1, c.now.Add(restoreTimeout))
+	c.now = c.now.Add(restoreTimeout + time.Second)
+	want("the owner has not come", 0, time.Time{})
+}
+
 // TestReservationRequests: from its first ADD to its DEL, an owner costs one list, of its own blocks, in a pool with two range
 // sets. While it waits for another node, it lists nothing.
 func TestReservationRequests(t *testing.T) {
