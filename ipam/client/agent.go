@@ -56,6 +56,8 @@ type Request struct {
 	WaitNetwork *NetworkWait `json:"waitNetwork,omitempty"`
 	// WaitPolicies is the index of a guarded container's host end. It is answered when the container has its network policies.
 	WaitPolicies int `json:"waitPolicies,omitempty"`
+	// WaitStatus is answered when the pod has its annotation network-status.
+	WaitStatus *Pod `json:"waitStatus,omitempty"`
 }
 
 // Pod is the Kubernetes pod that a request is about.

@@ -39,3 +39,11 @@ func (c *Client) PodNetworks(ctx context.Context, pod, uid string) ([]PodNetwork
 	r, err := c.request(ctx, Request{PodNetworks: &Pod{Name: pod, UID: uid}})
 	return r.Networks, err
 }
+
+// WaitStatus waits until the agent has written the annotation network-status of a pod, after SetPod.
+func (c *Client) WaitStatus(ctx context.Context, pod, uid string) error {
+	ctx, cancel := context.WithTimeout(ctx, claimTimeout)
+	defer cancel()
+	_, err := c.request(ctx, Request{WaitStatus: &Pod{Name: pod, UID: uid}})
+	return err
+}

@@ -136,6 +136,10 @@ func add(ctx context.Context, req *cni.Request, c *config) (*current.Result, err
 	if err == nil {
 		err = host.SetPod(ctx, p.forLedger())
 	}
+	// A virtual machine moves here without the agent. When its source ends, other nodes know its addresses only from this annotation.
+	if err == nil && ipam.IsLauncher(p.Pod) {
+		err = host.WaitStatus(ctx, p.Pod, uidOf(args))
+	}
 	if err != nil {
 		undo, cancel := context.WithTimeout(context.WithoutCancel(ctx), undoTimeout)
 		defer cancel()

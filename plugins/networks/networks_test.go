@@ -51,6 +51,8 @@ func TestAdd(t *testing.T) {
 		{"net1 no-plugin", `network default/no-plugin: failed to find plugin "none"`, "", false},
 		{"net1 no-ipam", `network default/no-ipam: failed to find plugin "none"`, "", false},
 		{"", "", "", false},
+		// Only the pod of a virtual machine waits for the annotation, which this agent never writes.
+		{"pod1", "no annotation", "ADD pod1, DEL pod1", false},
 	} {
 		dir, err := os.MkdirTemp("", "n") // t.TempDir is too long for a socket
 		if err != nil {
@@ -71,6 +73,9 @@ func TestAdd(t *testing.T) {
 		useDir(t, dir)
 		req := &cni.Request{ContainerID: "c1", Netns: "/none", IfName: "eth0", Path: dir, Args: cni.Args{Owner: "default/web"}, Stdin: []byte(
 			`{"cniVersion": "1.0.0", "name": "pods", "type": "networks", "prevResult": {"cniVersion": "1.0.0"}}`)}
+		if tt.interfaces == "pod1" {
+			req.Args.Owner = "default/virt-launcher-db-1"
+		}
 		conf, err := load(req.Stdin)
 		if err != nil {
 			t.Fatal(err)
@@ -227,8 +232,12 @@ func serveNetworks(t *testing.T, runDir string, networks []client.PodNetwork) {
 	t.Cleanup(func() { socket.Close() })
 	go func() {
 		for c, err := socket.Accept(); err == nil; c, err = socket.Accept() {
-			if json.NewDecoder(c).Decode(new(client.Request)) == nil {
-				_ = json.NewEncoder(c).Encode(client.Response{Networks: networks})
+			if q := new(client.Request); json.NewDecoder(c).Decode(q) == nil {
+				r := client.Response{Networks: networks}
+				if q.WaitStatus != nil {
+					r = client.Response{Error: "no annotation", Code: ipam.CodeTryAgainLater}
+				}
+				_ = json.NewEncoder(c).Encode(r)
 			}
 			c.Close()
 		}

@@ -33,6 +33,16 @@ type Resolver struct {
 	PrimaryNetwork string
 }
 
+// WaitStatus returns when a pod, namespace/name, has the annotation that package netstatus writes.
+func (r *Resolver) WaitStatus(ctx context.Context, pod, uid string) error {
+	namespace, name, _ := strings.Cut(pod, "/")
+	late := fmt.Errorf("the agent has not written the annotation %s of the pod; see: underlayctl status", nad.NetworkStatusAnnot)
+	return poll(ctx, late, func() (bool, error) {
+		o, err := r.Pod(ctx, namespace, name, uid)
+		return err == nil && o.GetAnnotations()[nad.NetworkStatusAnnot] != "", err
+	})
+}
+
 // PodNetworks returns the networks that a pod, namespace/name, asks for. uid distinguishes it from an earlier pod of the same name;
 // "" takes any. It returns none if Multus serves the annotation.
 func (r *Resolver) PodNetworks(ctx context.Context, pod, uid string) ([]client.PodNetwork, error) {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"strings"
 	"testing"
+	"time"
 
 	nad "github.com/k8snetworkplumbingwg/network-attachment-definition-client/pkg/apis/k8s.cni.cncf.io/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
@@ -61,6 +62,22 @@ func TestPodNetworks(t *testing.T) {
 	}
 	if _, err := task.PodNetworks(t.Context(), "default/web", ""); err == nil || !strings.Contains(err.Error(), "default-network needs Multus") {
 		t.Errorf("another primary network: %v", err)
+	}
+}
+
+func TestWaitStatus(t *testing.T) {
+	t.Parallel()
+	task := &Resolver{Client: kubetest.New(t)}
+	for status, patience := range map[string]time.Duration{"": 50 * time.Millisecond, "[]": time.Minute} {
+		pod := &metav1.PartialObjectMetadata{ObjectMeta: metav1.ObjectMeta{Namespace: "default", Name: "web", Annotations: map[string]string{nad.NetworkStatusAnnot: status}}}
+		if err := task.Pods.GetStore().Add(pod); err != nil {
+			t.Fatal(err)
+		}
+		ctx, cancel := context.WithTimeout(t.Context(), patience)
+		defer cancel()
+		if err := task.WaitStatus(ctx, "default/web", ""); (err == nil) != (status != "") {
+			t.Errorf("with the status %q: %v", status, err)
+		}
 	}
 }
 

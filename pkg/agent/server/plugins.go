@@ -55,6 +55,8 @@ type Pods interface {
 	ChoosePool(ctx context.Context, pod, uid, own string) (client.Choice, error)
 	// PodNetworks returns the secondary networks of a pod.
 	PodNetworks(ctx context.Context, pod, uid string) ([]client.PodNetwork, error)
+	// WaitStatus returns when a pod has its annotation network-status.
+	WaitStatus(ctx context.Context, pod, uid string) error
 	// Owner returns the workload that an interface belongs to, or why the pod may not have it.
 	Owner(ctx context.Context, i client.Interface) (client.Owner, error)
 	// CheckRequested returns an error if the owner of a claim is a pod that may not request its addresses.
@@ -173,10 +175,13 @@ func (s Plugins) handle(ctx context.Context, q client.Request) (r client.Respons
 		err = ipam.FieldErrorf("ipam.poolAnnotation", "the datastore of the agent is not Kubernetes; remove the key")
 	case q.ChoosePool != nil:
 		r.Choice, err = s.Pods.ChoosePool(ctx, q.ChoosePool.Name, q.ChoosePool.UID, q.ChoosePool.Pool)
-	case q.PodNetworks != nil && s.Pods == nil:
+	case (q.PodNetworks != nil || q.WaitStatus != nil) && s.Pods == nil:
 		err = errors.New("the agent of this node has no Kubernetes datastore")
 	case q.PodNetworks != nil:
 		r.Networks, err = s.Pods.PodNetworks(ctx, q.PodNetworks.Name, q.PodNetworks.UID)
+	case q.WaitStatus != nil:
+		s.State.Notify()
+		err = s.Pods.WaitStatus(ctx, q.WaitStatus.Name, q.WaitStatus.UID)
 	case q.Lease != nil:
 		r.Lease, err = s.Leases.Acquire(ctx, *q.Lease)
 	case q.WaitNetwork != nil:

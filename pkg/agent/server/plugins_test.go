@@ -86,6 +86,8 @@ func (pods) PodNetworks(_ context.Context, pod, uid string) ([]client.PodNetwork
 	return []client.PodNetwork{{Name: pod + " " + uid}}, nil
 }
 
+func (pods) WaitStatus(context.Context, string, string) error { return nil }
+
 func (pods) Owner(_ context.Context, i client.Interface) (client.Owner, error) {
 	return client.Owner{Kind: map[string]ipam.OwnerKind{"ns/db-0": ipam.OwnerStatefulSet}[i.Pod.Name]}, nil
 }
