@@ -86,7 +86,7 @@ func TestMachines(t *testing.T) {
 	c.heldBy("default/vm/db", nil, guest{})
 
 	c.script(commands(t, machinesGuide, "## Import a machine", "sh"))
-	if have, want := fmt.Sprint(c.start("imported", n2).guest), "{00:50:56:00:00:01 [192.0.2.150/24 2001:db8::150/64]}"; have != want {
+	if have, want := fmt.Sprint(c.start("imported", n2).guest), "00:50:56:00:00:01 [192.0.2.150/24 2001:db8::150/64]"; have != want {
 		t.Errorf("the imported machine has %s, want %s", have, want)
 	}
 	c.checkClaims()

@@ -22,6 +22,8 @@ type guest struct {
 	addresses []netip.Prefix
 }
 
+func (g guest) String() string { return fmt.Sprint(g.mac, " ", g.addresses) }
+
 // bind wires a network namespace as the bridge binding of KubeVirt does: the link gets another name and MAC, and joins a bridge with
 // the device tap0. Its name and addresses go to a link without a connection: a tap here, since not each kernel has dummy links.
 func (c *cluster) bind(ns *lab.Namespace, link string, g guest) {
