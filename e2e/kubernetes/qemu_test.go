@@ -88,14 +88,21 @@ func (c *cluster) startQEMU(ns *lab.Namespace, g guest, more ...string) *qemu {
 	for _, a := range g.addresses {
 		line += " " + a.String()
 	}
+	// In software emulation, QEMU before 9.0 misses writes of the guest during a migration if its memory is a multiple of 256 KiB.
+	const memory = "163848k"
 	files := filepath.Join(*programs, "guest")
-	cmd := exec.Command("qemu-system-x86_64", append([]string{"-accel", "tcg", "-m", "160", "-nodefaults", "-no-reboot", "-display", "none",
+	cmd := exec.Command("qemu-system-x86_64", append([]string{"-accel", "tcg", "-m", memory, "-nodefaults", "-no-reboot", "-display", "none",
 		"-kernel", files + "/vmlinuz", "-initrd", files + "/initrd", "-append", line, "-serial", "file:console", "-qmp", "unix:monitor,server,nowait",
 		"-netdev", "tap,id=n,ifname=tap0,script=no,downscript=no", "-device", "virtio-net-pci,netdev=n,romfile=,mac=" + g.mac}, more...)...)
 	cmd.Dir, cmd.Stderr, cmd.SysProcAttr = dir, os.Stderr, &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	c.must(ns.Do(cmd.Start))
 	q := &qemu{c: c, cmd: cmd, dir: dir}
-	c.t.Cleanup(q.end)
+	c.t.Cleanup(func() {
+		q.end()
+		if text, _ := os.ReadFile(filepath.Join(dir, "console")); c.t.Failed() && len(text) > 0 {
+			c.t.Logf("the console of %s:\n%s", g, text)
+		}
+	})
 	c.eventually("QEMU listens", func() (err error) {
 		q.monitor, err = net.Dial("unix", filepath.Join(dir, "monitor"))
 		return err
