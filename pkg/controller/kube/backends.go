@@ -68,7 +68,7 @@ func (b *backends) of(ctx context.Context, service *corev1.Service, want selecti
 		return nil, false
 	}
 	chosen := make(map[types.UID]*backend) // by workload
-	for _, o := range informer.Typed[backend](n.pods.GetStore().List()) {
+	for _, o := range informer.Typed[backend](n.candidates(want.pods)) {
 		// With publishNotReadyAddresses, a pod that terminates would be in DNS until after the release of its address.
 		if !want.has(o) || service.Spec.PublishNotReadyAddresses && o.pod.DeletionTimestamp != nil {
 			continue
@@ -85,6 +85,35 @@ func (b *backends) of(ctx context.Context, service *corev1.Service, want selecti
 	return pods, true
 }
 
+// candidates returns the pods that a selector may match. A namespace may have a Service for each of thousands of virtual machines, so
+// it takes those with the rarest label that the selector requires.
+func (n *namespacePods) candidates(s labels.Selector) []any {
+	var lists [][]any
+	requirements, _ := s.Requirements()
+	for _, r := range requirements {
+		if value, ok := s.RequiresExactMatch(r.Key()); ok {
+			pods, _ := n.pods.GetIndexer().ByIndex(byLabel, r.Key()+"="+value) // the index exists
+			lists = append(lists, pods)
+		}
+	}
+	if lists == nil {
+		return n.pods.GetStore().List()
+	}
+	return slices.MinFunc(lists, func(a, b []any) int { return len(a) - len(b) })
+}
+
+// byLabel is the index of the pods with secondary addresses, by key=value.
+const byLabel = "label"
+
+func labelsOf(o any) (pairs []string, _ error) {
+	if pod := o.(*backend).pod; pod != nil {
+		for key, value := range pod.Labels {
+			pairs = append(pairs, key+"="+value)
+		}
+	}
+	return pairs, nil
+}
+
 // watch starts the informer of a namespace.
 func (b *backends) watch(ctx context.Context, namespace string) *namespacePods {
 	ctx, stop := context.WithCancel(ctx)
@@ -99,7 +128,12 @@ func (b *backends) watch(ctx context.Context, namespace string) *namespacePods {
 			}
 		}
 	}
-	informer.Follow(n.pods, func(old, updated *backend) {
+	must(n.pods.AddIndexers(cache.Indexers{byLabel: labelsOf}))
+	var listed cache.InformerSynced
+	listed = informer.Follow(n.pods, func(old, updated *backend) {
+		if !listed() { // all Services follow the first list
+			return
+		}
 		if old == nil || updated == nil || !reflect.DeepEqual(old.endpoint, updated.endpoint) {
 			notify(func(s selection) bool { return s.has(old) || s.has(updated) })
 		}
