@@ -14,6 +14,7 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
+	"slices"
 	"sync"
 	"time"
 
@@ -30,6 +31,10 @@ import (
 
 // minRetry and maxRetry limit the pause after an attempt that has failed. lostRetry is that for a lost lease.
 const minRetry, maxRetry, lostRetry = time.Second, 5 * time.Minute, 5 * time.Second
+
+// A Sync starts maxStarts attempts at most, and the next one follows after syncInterval. All leases are due at once after a pause of the
+// agent, and the socket of a server holds only about 200 messages.
+const maxStarts, syncInterval = 8, 100 * time.Millisecond
 
 // Config configures a Task.
 type Config struct {
@@ -84,7 +89,7 @@ func New(c Config) *Task {
 
 // Schedule implements state.Task.
 func (t *Task) Schedule() state.Schedule {
-	return state.Schedule{Name: "leases", On: state.Attachments, MinInterval: 100 * time.Millisecond}
+	return state.Schedule{Name: "leases", On: state.Attachments, MinInterval: syncInterval}
 }
 
 // Start implements state.Starter.
@@ -104,6 +109,7 @@ func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status,
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	attempts, counts := make(map[ipam.AttachmentID]*attempt), map[string]float64{"bound": 0, "overdue": 0, "lost": 0}
+	var due []ipam.AttachmentRecord
 	for _, a := range now.Ledger.Attachments {
 		if !isKept(a) {
 			continue
@@ -121,9 +127,18 @@ func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status,
 		case left > 0 && (out.Again == 0 || left < out.Again):
 			out.Again = left
 		case left <= 0:
-			t.start(ctx, a, last)
+			due = append(due, a)
 		}
 		counts[report(&out, a, last.err)]++
+	}
+	slices.SortFunc(due, func(a, b ipam.AttachmentRecord) int {
+		return attempts[a.Attachment].next.Compare(attempts[b.Attachment].next)
+	})
+	if len(due) > maxStarts {
+		due, out.Again = due[:maxStarts], syncInterval
+	}
+	for _, a := range due {
+		t.start(ctx, a, attempts[a.Attachment])
 	}
 	t.attempts, out.Leases = attempts, &state.Leases{Machines: publish(now.Ledger.Attachments)}
 	for name, n := range counts {

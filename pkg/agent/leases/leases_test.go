@@ -338,3 +338,30 @@ func TestProxyARP(t *testing.T) {
 		t.Errorf("%d addresses were declined", n)
 	}
 }
+
+// TestPace: of many leases that are due, each Sync starts those that have waited longest, and asks for the next one.
+func TestPace(t *testing.T) {
+	t.Parallel()
+	s, now, began := &site{dir: t.TempDir()}, new(state.Snapshot), time.Now()
+	s.newAgent()
+	must(t, s.Start(t.Context(), func() {}))
+	s.attempts = make(map[ipam.AttachmentID]*attempt)
+	for i := range 2*maxStarts + 1 { // the last has waited longest
+		id := attachmentOf(fmt.Sprint("c", i), 0)
+		now.Ledger.Attachments = append(now.Ledger.Attachments, ipam.AttachmentRecord{Attachment: id, Lease: &ipam.Lease{Server: addr("10.0.0.1")}})
+		s.attempts[id] = &attempt{next: began.Add(-time.Duration(i+1) * time.Minute)}
+	}
+	for _, left := range []int{maxStarts + 1, 1} {
+		status, err := s.Sync(t.Context(), now)
+		must(t, err)
+		must(t, s.Stop(t.Context()))
+		if status.Again != syncInterval {
+			t.Errorf("with %d leases left, the next Sync is in %s", left, status.Again)
+		}
+		for i, a := range now.Ledger.Attachments {
+			if waits := s.attempts[a.Attachment].next.Before(began); waits != (i < left) {
+				t.Errorf("with %d leases left, number %d waits: %t", left, i, waits)
+			}
+		}
+	}
+}
