@@ -95,3 +95,13 @@ func TestEndWithoutAgent(t *testing.T) {
 	e2etest.Eventually(t, "a new lease", func() bool { l := s.recorded(a); return l.IsBound() && l.End.After(time.Now()) })
 	e2etest.Reaches(t, a.Station, s.outside())
 }
+
+// TestAddressOfHost: a container does not take the address of its host, which hears no probe of a macvlan link.
+func TestAddressOfHost(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	s.dnsmasq(s.neighbour, "no-ping", "dhcp-host=02:00:00:00:00:01,192.0.2.1")
+	if a := s.attach("c1", nil, [2]string{"MAC", "02:00:00:00:00:01"}); a.MAC != "02:00:00:00:00:01" || a.Addrs[0].String() == "192.0.2.1" {
+		t.Errorf("the container has %v and %s", a.Addrs, a.MAC)
+	}
+}

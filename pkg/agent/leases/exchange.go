@@ -9,6 +9,7 @@ import (
 	"net"
 	"net/netip"
 	"os"
+	"slices"
 	"time"
 
 	"github.com/insomniacslk/dhcp/dhcpv4"
@@ -178,15 +179,24 @@ func (e *exchange) decline(l *ipam.Lease) error {
 
 // probe returns who else uses an address; "" if nobody does.
 func (e *exchange) probe(ctx context.Context, addr netip.Addr) (user string, err error) {
-	if e.ConflictDetection == attachment.DetectOff {
-		return "", nil
-	}
 	h, err := rtnl.Open()
 	if err != nil {
 		return "", err
 	}
 	defer h.Close()
 	parent, parentErr := h.LinkByName(e.Parent)
+	if parentErr == nil { // the host hears no probe of a macvlan or ipvlan link
+		own, err := h.Addrs(parent.Index)
+		if err != nil {
+			return "", err
+		}
+		if slices.ContainsFunc(own, func(a rtnl.Addr) bool { return a.Prefix.Addr() == addr }) {
+			return "this host", nil
+		}
+	}
+	if e.ConflictDetection == attachment.DetectOff {
+		return "", nil
+	}
 	ns, on := e.ns, e.link
 	if on.MAC, err = net.ParseMAC(e.MAC); err != nil { // that of a virtual machine differs from the link's
 		return "", err
