@@ -66,6 +66,14 @@ type launcher struct {
 	acknowledged string
 	// switched is since when the ports have switched over without KubeVirt saying so; zero if they have not.
 	switched time.Time
+	// resting are the records whose ports were last found active, and told not to yield; nil if they were not.
+	resting []ipam.AttachmentRecord
+}
+
+// rests reports whether the ports of a pod need no look: they do not change by themselves while they do not yield. Else each event
+// would cost requests to the kernel for all machines of the node, while plugins wait.
+func (l *launcher) rests(r role) bool {
+	return r.runsHere && r.settled && slices.EqualFunc(l.resting, l.records, ipam.AttachmentRecord.SameVersion)
 }
 
 // Schedule implements state.Task.
@@ -85,8 +93,9 @@ func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (status state.Stat
 	views := make(map[*launcher]view)
 	all := t.update(now.Ledger.Attachments)
 	for _, l := range all {
-		if v, known := l.cached(); known {
-			views[l] = v
+		v, known := l.cached()
+		if known && (now.Changed.Has(state.Resync) || !l.rests(v.roleOf(l.records[0].Machine, t.Node))) {
+			views[l], l.resting = v, nil
 		}
 	}
 	// The two caches may disagree, and a wrong change cuts the guest off. So the API server confirms each change.
@@ -109,6 +118,8 @@ func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (status state.Stat
 		if o, ok := outcomes[l]; ok && !o.needsChange {
 			if err := errors.Join(t.takeOver(ctx, l, o), t.acknowledge(ctx, l, o)); err != nil {
 				errs = append(errs, fmt.Errorf("pod %s: %w", l.pod, err))
+			} else if o.complete && o.runsHere && o.settled {
+				l.resting = l.records
 			}
 		}
 		t.report(ctx, &status, l, views[l], outcomes[l])

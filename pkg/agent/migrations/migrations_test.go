@@ -173,3 +173,32 @@ func TestProblems(t *testing.T) {
 		}
 	})
 }
+
+// TestResting: a Sync leaves the port of a machine that just runs alone, unless it is a resync, until a migration begins. After that
+// has failed, the machine is connected again.
+func TestResting(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		p, opened := port{active: true}, 0
+		n := newNode(t, &p, false)
+		n.say(here, "")
+		n.sync()
+		n.Open = func(context.Context, string) (Ports, error) { opened++; return &p, nil }
+		for want, changed := range []state.Part{state.Attachments, state.All} {
+			now := *n.State.Snapshot()
+			now.Changed = changed
+			if _, err := n.Sync(t.Context(), &now); err != nil || opened != want {
+				t.Errorf("the ports were opened %d times, want %d: %v", opened, want, err)
+			}
+		}
+		n.say(here, "Pending")
+		if got := n.sync(); got != "acknowledged" || !p.migrating {
+			t.Errorf("in a migration: %q, %+v", got, p)
+		}
+		p.active = false
+		n.say(here, "Failed")
+		if n.sync(); p != (port{active: true}) {
+			t.Errorf("after it has failed: %+v", p)
+		}
+	})
+}
