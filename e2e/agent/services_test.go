@@ -171,3 +171,39 @@ func TestHostileExternalIPs(t *testing.T) {
 	c.Apply(lab.ServiceAddresses("10.96.0.0/16"))
 	waitServiceRoutes(t, "10.96.0.0/16", all...)
 }
+
+// TestServicesWithDHCP: containers with leases reach Services, as those of a primary network have to. The server sees the address of
+// one with guard, and else that of its node.
+func TestServicesWithDHCP(t *testing.T) {
+	t.Parallel()
+	c := e2etest.NewCluster(t, 2)
+	server, h := c.Nodes[0], c.Nodes[1]
+	e2etest.StartDnsmasq(t, server.Namespace, "no-ping", "dhcp-range=192.0.2.100,192.0.2.199")
+	tellPeer(t, e2etest.HostStation(t, server.Host), 7000)
+	e2etest.Exec(t, h.Namespace, "nft", "table inet proxy { chain prerouting { type nat hook prerouting priority dstnat; ip daddr 10.96.0.7 dnat ip to 192.0.2.1; }; }")
+	c.Apply(lab.ServiceAddresses("10.96.0.0/16"), lab.Network("lan", "type: Macvlan, ipam: {dhcp: {}}, macvlan: {parent: eth1, services: {}}"))
+	e2etest.Eventually(t, "the ledger has the addresses", func() bool {
+		list, err := e2etest.LedgerOf(h.Host).Services(t.Context(), "lan")
+		return err == nil && len(list) > 0
+	})
+	var all []*e2etest.Attachment
+	for _, guard := range []bool{false, true} {
+		conf := e2etest.Conf(t, h.Host, e2etest.Merged(e2etest.IPAMKeys(`"dhcp": {}`), e2etest.Keys{"services": true, "guard": guard}))
+		a := &e2etest.Attachment{T: t, CNI: h.CNI(e2etest.Ours), Conf: conf}
+		a.Namespace, a.Runtime = e2etest.NewContainer(t, h.Host, fmt.Sprint("c", len(all)))
+		a.AddAny()
+		all = append(all, a)
+		e2etest.Eventually(t, "the rules have the subnet of the lease", func() bool {
+			return strings.Contains(e2etest.Exec(t, h.Namespace, "nft", "list ruleset"), "192.0.2.0/24")
+		})
+		want := "192.0.2.2"
+		if guard {
+			want = a.Addrs[0].String()
+		}
+		if got, err := askPeer(t.Context(), a.Namespace, "tcp", netip.MustParseAddrPort("10.96.0.7:7000")); err != nil || got != want {
+			t.Errorf("guard %v: the server sees %q, %v; want %s", guard, got, err, want)
+		}
+	}
+	c.Apply(lab.ServiceAddresses("10.96.0.0/15"))
+	waitServiceRoutes(t, "10.96.0.0/15", all...)
+}

@@ -54,6 +54,9 @@ func (n Network) HasVNI() bool {
 // Pool returns the name of the pool; "" if the network has none.
 func (n Network) Pool() string { return string(ptr.Deref(n.Spec.IPAM, v1alpha1.IPAM{}).Pool) }
 
+// HasDHCP reports whether the addresses come from a DHCP server.
+func (n Network) HasDHCP() bool { return n.Spec.IPAM != nil && n.Spec.IPAM.DHCP != nil }
+
 // Tenant returns the tenant; "" for none.
 func (n Network) Tenant() string { return string(n.Spec.Tenant) }
 

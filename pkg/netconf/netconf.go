@@ -104,7 +104,7 @@ func linkKeys(n datastore.Network) keys {
 	if s.ConflictDetection == v1alpha1.ConflictDetectionDisabled {
 		link["conflictDetection"] = "off"
 	}
-	if s.IPAM != nil && s.IPAM.DHCP != nil {
+	if n.HasDHCP() {
 		link["ipam"] = keys{"type": "underlay", "dhcp": s.IPAM.DHCP}
 	} else if n.Pool() != "" {
 		link["ipam"] = keys{"type": "underlay", "pool": n.Pool(), "poolAnnotation": true}

@@ -52,6 +52,8 @@ type Task struct {
 	masquerade map[string]bool
 	// services is state.Firewall.Services of the last rules.
 	services map[string][]netip.Prefix
+	// leased are the subnets of DHCP leases among the clients of Services in the last rules.
+	leased []netip.Prefix
 	// forwards: the host forwards packets of containers, so chains of others matter. readAgain has them read.
 	forwards  atomic.Bool
 	readAgain event.Trigger
@@ -81,7 +83,7 @@ func (t *Task) Schedule() state.Schedule {
 		On:      inputs | state.Attachments, Awaited: state.Attachments, MinInterval: 5 * time.Millisecond}
 }
 
-// inputs are the parts that rules depend on, beside the masqueraded networks and the guarded addresses.
+// inputs are the parts that rules depend on, beside the masqueraded networks, the guarded addresses and the leased subnets.
 const inputs = state.Routed | state.Interfaces | state.ServiceParts | state.RoutingResult | state.SegmentsResult
 
 // Start implements state.Starter.
@@ -114,9 +116,14 @@ func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status,
 	// Most containers change no rule, and the rules have the addresses of all nodes.
 	masquerade, guarded := masqueraded(now), guardedAddresses(topology.WithServices, now.Ledger.Attachments)
 	t.rules.setGuarded(ctx, guarded)
-	if now.Changed.Has(inputs|state.Wake) || !maps.Equal(masquerade, t.masquerade) {
+	var leased []netip.Prefix
+	for _, n := range topology.WithServices {
+		leased = append(leased, now.LeasedSubnets(n.Name)...)
+	}
+	if now.Changed.Has(inputs|state.Wake) || !maps.Equal(masquerade, t.masquerade) || !slices.Equal(leased, t.leased) {
 		services := now.Services()
 		want := ruleset(now, masquerade)
+		want.ServiceClients, t.leased = slices.Clone(leased), leased
 		addServices(&want, topology.WithServices, services, now.Host.HostState)
 		want.SkipForwardMark, t.masquerade, t.services = none, masquerade, services.Routes
 		want.Guarded = guarded

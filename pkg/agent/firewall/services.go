@@ -11,8 +11,8 @@ import (
 	"github.com/underlay-cni/underlay/pkg/rtnl"
 )
 
-// addServices adds the rules by which pods reach Services through this host. They do not depend on pods, so that they are there before the
-// first one.
+// addServices adds the rules by which pods reach Services through this host. Those of a pool do not depend on pods, so that they are there
+// before the first one.
 func addServices(r *nftables.Ruleset, networks []state.Network, services state.Services, h rtnl.HostState) {
 	vlans := []int{0}
 	for _, n := range networks {

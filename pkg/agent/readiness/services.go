@@ -29,7 +29,7 @@ func RouteGet(to netip.Addr) (rtnl.Path, error) {
 // checkServices returns why servers do not see the addresses of this node's pods in connections through Services; "" if they do.
 // The network works all the same, so that is a notice.
 func (t *Task) checkServices(out *state.Status, n datastore.Network, now *state.Snapshot) (masqueraded string) {
-	var subnets []netip.Prefix
+	subnets := now.LeasedSubnets(n.Name)
 	if i := slices.IndexFunc(now.Cluster.Pools, func(p datastore.Pool) bool { return p.Name == n.Pool() }); i >= 0 {
 		subnets = now.Cluster.Pools[i].Subnets()
 	}

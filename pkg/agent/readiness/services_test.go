@@ -6,6 +6,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/pkg/agent/api"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/rtnl"
@@ -18,6 +19,7 @@ func TestMasqueraded(t *testing.T) {
 	const (
 		lan     = "type: Macvlan, ipam: {pool: lan}, macvlan: {parent: eth1"
 		guarded = lan + "}, guard: {}"
+		leased  = "type: Macvlan, ipam: {dhcp: {}}, macvlan: {parent: eth1}, guard: {}"
 		// The pool has this subnet in another rack.
 		route = "route add 198.51.100.0/24 via 192.0.2.254"
 	)
@@ -28,6 +30,8 @@ func TestMasqueraded(t *testing.T) {
 		{"IPVS", guarded, route + "\nlink add kube-ipvs0 type bridge", "kube-proxy uses IPVS; run it in mode nftables"},
 		{"another interface", guarded, "route add default via 203.0.113.254", `route to 198.51.100.0/24 does not leave by "eth1"; give`},
 		{"no route", guarded, "", `route to 198.51.100.0/24 does not leave by "eth1"`},
+		{"leases", leased, route, ""},
+		{"no route to leases", leased, "", `route to 198.51.100.0/24 does not leave by "eth1"`},
 		{"a VLAN without the node", lan + ", vlan: 7}, guard: {}", route, "route to 192.0.2.0/24 does not leave by"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -39,7 +43,12 @@ func TestMasqueraded(t *testing.T) {
 				err = host.Do(func() error { p, err = RouteGet(to); return err })
 				return p, err
 			}}
-			out, err := task.Sync(t.Context(), snapshot(t, state.Config{Netns: host, PrimaryNetwork: "n"}, tt.spec))
+			now := snapshot(t, state.Config{Netns: host, PrimaryNetwork: "n"}, tt.spec)
+			if tt.spec == leased {
+				now.Ledger.Attachments = []ipam.AttachmentRecord{{Attachment: ipam.AttachmentID{Network: "n"},
+					Lease: &ipam.Lease{Address: netip.MustParsePrefix("198.51.100.7/24")}}}
+			}
+			out, err := task.Sync(t.Context(), now)
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -113,6 +113,17 @@ func setOf(b *netipx.IPSetBuilder) *netipx.IPSet {
 	return set
 }
 
+// LeasedSubnets returns the subnets of the DHCP leases that the containers of a network have on this node. No object names them.
+func (s *Snapshot) LeasedSubnets(network string) (subnets []netip.Prefix) {
+	for _, a := range s.Ledger.Attachments {
+		if a.Attachment.Network == network && a.Lease.IsBound() && !slices.Contains(subnets, a.Lease.Address.Masked()) {
+			subnets = append(subnets, a.Lease.Address.Masked())
+		}
+	}
+	slices.SortFunc(subnets, netipx.ComparePrefix)
+	return subnets
+}
+
 // AsUsed returns a network as pods of this node have it: the primary network has Services without asking for them.
 func (s *Snapshot) AsUsed(n datastore.Network) datastore.Network { return asUsed(n, s.primaryNetwork) }
 

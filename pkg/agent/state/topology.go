@@ -34,7 +34,7 @@ type Topology struct {
 // Network is a network with the blocks of its pool.
 type Network struct {
 	datastore.Network
-	// PoolUID and Prefixes, the subnets, are the pool's.
+	// PoolUID and Prefixes, the subnets, are the pool's. For a network with DHCP, see Snapshot.LeasedSubnets.
 	PoolUID  string
 	Prefixes []netip.Prefix
 	// Blocks that nodes hold, by address.
@@ -85,7 +85,7 @@ func newTopology(c Cluster, self datastore.NodeID, primary string, blocks map[st
 		if i := slices.IndexFunc(pools, func(p datastore.Pool) bool { return p.Name == n.Pool() }); i >= 0 && out.Reason == "" {
 			out.PoolUID, out.Prefixes = pools[i].UID, pools[i].Subnets()
 		}
-		if out.PoolUID != "" && out.HasServices() {
+		if (out.PoolUID != "" || n.HasDHCP()) && out.HasServices() {
 			s.WithServices = append(s.WithServices, out)
 		}
 		if out.PoolUID != "" && n.IsRouted() {
