@@ -16,6 +16,9 @@ type Machine struct {
 // IsZero reports whether there is no machine.
 func (m Machine) IsZero() bool { return m.UID == "" }
 
+// Owner returns the name under which a machine owns addresses: namespace/vm/name.
+func (m Machine) Owner() string { return strings.Replace(m.Name, "/", "/vm/", 1) }
+
 // IsLauncher reports whether a pod, "namespace/name", has the name of one in which KubeVirt runs a machine.
 func IsLauncher(pod string) bool { return strings.Contains(pod, "/virt-launcher-") }
 

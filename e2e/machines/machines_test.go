@@ -163,7 +163,14 @@ func TestOwners(t *testing.T) {
 	first.End()
 	c.Delete("VirtualMachineInstance", "db")
 	c.wantRefused(vm.Launcher(c.h2, c.conf, nil), "that instance does not run")
-	c.wantSame(first, c.NewInstance("db", nil).Start(c.h2, c.conf, nil))
+	// The machine has got a claim meanwhile, as when allowPersistentIPs is set later.
+	c.Create("IPAMClaim", keys{"metadata": keys{"name": "db.red"}, "spec": keys{"network": "lan"}})
+	vm, claimed := c.NewInstance("db", nil), keys{"ipam-claim-reference": "db.red"}
+	c.wantSame(first, vm.Start(c.h2, c.conf, claimed))
+	c.wantSame(first, vm.NewMigration().Target(c.h1, c.conf, claimed).Attach())
+	if shown := c.h2.Ctl("attachment", "show", "ns/vm/db"); !strings.Contains(shown, first.MAC) {
+		t.Errorf("by the owner of its addresses, the machine is shown as:\n%s", shown)
+	}
 
 	// Without IPAM, both pods of a migration have one MAC.
 	plain := e2etest.Conf(t, c.h1.Host, keys{"guard": true, "ipam": nil})

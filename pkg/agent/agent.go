@@ -243,7 +243,8 @@ func (a *agent) addKubernetesTasks(backend datastore.Backend, policies *enforcer
 	a.state.Add(conf, &node.Task{Client: cluster, Primary: a.PrimaryNetwork != ""}, &netstatus.Task{Client: cluster})
 	a.state.Add(&bgpconfig.Task{Config: a.Config, Kubernetes: cluster}, controllers.New(a.controller, a.metrics))
 	a.state.Add(&migrations.Task{Client: cluster, Ledger: a.ledger, State: a.state, Events: a.events, Open: migrations.OpenGuard})
-	a.plugins.Pods = &podnetworks.Resolver{Client: cluster, State: a.state, Events: a.events, PrimaryNetwork: a.PrimaryNetwork}
+	a.plugins.Pods = &podnetworks.Resolver{Client: cluster, Datastore: datastore.Client{Backend: backend}, State: a.state, Events: a.events,
+		PrimaryNetwork: a.PrimaryNetwork}
 	a.plugins.Claimer = cluster.WithEvents(a.plugins.Claimer)
 	a.leases.Source = leases.SourceIn(cluster, datastore.Client{Backend: backend})
 	a.api.Translations = cluster.Translations

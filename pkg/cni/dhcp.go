@@ -18,9 +18,8 @@ func (r *Request) DHCPIdentity(network string, machine ipam.Machine, mac net.Har
 	owner := r.Args.Owner
 	switch {
 	case !machine.IsZero():
-		who.Name = path.Base(machine.Name)
-		owner = ipam.NamespaceOf(machine.Name) + "/vm/" + who.Name
-		who.Owner = owner
+		owner = machine.Owner()
+		who.Owner, who.Name = owner, path.Base(owner)
 	case owner != "":
 		who.Name = path.Base(owner)
 	default:

@@ -3,6 +3,7 @@ package kubevirt
 import (
 	"encoding/json"
 	"fmt"
+	"maps"
 	"net/netip"
 	"slices"
 
@@ -119,5 +120,14 @@ func (i *Instance) Addresses(c Interface) ([]netip.Addr, error) {
 	if err != nil {
 		return nil, fmt.Errorf(`annotation %s: %w; write it as {%q: ["192.0.2.7"]}`, AddressesAnnotation, err, c.Name)
 	}
-	return all[c.Name], nil
+	if len(all[c.Name]) > 0 {
+		return all[c.Name], nil
+	}
+	// Else a misspelt key would give an imported machine other addresses, and reserve them.
+	for _, key := range slices.Sorted(maps.Keys(all)) {
+		if !slices.ContainsFunc(i.Spec.Networks, func(n Network) bool { return n.Name == key }) {
+			return nil, fmt.Errorf("annotation %s: %q is not a name in spec.networks of the machine, such as %q; correct or remove it", AddressesAnnotation, key, c.Name)
+		}
+	}
+	return nil, nil
 }

@@ -44,7 +44,9 @@ func Decode[T Instance | Migration | Claim](u *unstructured.Unstructured) (*T, e
 }
 
 // MachineOwner returns the owner of the reservations of a machine; see ipam.OwnerVirtualMachine.
-func MachineOwner(namespace, name string) string { return namespace + "/vm/" + name }
+func MachineOwner(namespace, name string) string {
+	return ipam.Machine{Name: namespace + "/" + name}.Owner()
+}
 
 // ClaimOwner returns the owner of the reservations of an IPAMClaim; see ipam.OwnerIPAMClaim.
 func ClaimOwner(namespace, name string) string { return namespace + "/ipamclaim/" + name }

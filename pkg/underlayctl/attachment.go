@@ -222,7 +222,7 @@ func linkProblem(all []rtnl.Link, name string) (problem string) {
 }
 
 // containerUsage describes the argument CONTAINER.
-const containerUsage = "CONTAINER is the beginning of its ID, a pod as NAMESPACE/NAME, or the OWNER of its lease."
+const containerUsage = "CONTAINER is the beginning of its ID, a pod as NAMESPACE/NAME, a virtual machine\nas NAMESPACE/vm/NAME, or the OWNER of its lease."
 
 // errUnknownContainer is returned for a container without attachments.
 var errUnknownContainer = errors.New("the ledger has no attachment")
@@ -249,7 +249,7 @@ func (a *app) attachmentsOf(cmd *cobra.Command, id, ifName string) ([]ipam.Attac
 		return nil, err
 	}
 	match := func(r ipam.AttachmentRecord) int {
-		if r.Owner == id || r.Lease != nil && r.Lease.Client.Owner == id {
+		if r.Owner == id || r.Lease != nil && r.Lease.Client.Owner == id || !r.Machine.IsZero() && r.Machine.Owner() == id {
 			return 3
 		}
 		return matchesID(r.Attachment.ContainerID, id)

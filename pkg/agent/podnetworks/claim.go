@@ -12,11 +12,13 @@ import (
 
 	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/client"
+	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/pkg/agent/kube"
 	"github.com/underlay-cni/underlay/pkg/kubevirt"
 )
 
-// claimOwner returns the IPAMClaim that a pod names for an interface; else o, which is the pod's machine or the zero value.
+// claimOwner returns the IPAMClaim that a pod names for an interface; else o, which is the pod's machine or the zero value. A machine
+// that has a reservation of its own keeps it.
 func (r *Resolver) claimOwner(ctx context.Context, pod metav1.Object, i client.Interface, o client.Owner) (client.Owner, error) {
 	namespace := pod.GetNamespace()
 	name, err := claimReference(pod, i.Name)
@@ -47,6 +49,13 @@ func (r *Resolver) claimOwner(ctx context.Context, pod metav1.Object, i client.I
 		return o, refusef("IPAMClaim %s is for network %q, not %q", name, claim.Spec.Network, i.Network)
 	case claim.Spec.Interface != "" && claim.Spec.Interface != i.Name:
 		return o, refusef("IPAMClaim %s is for interface %s, not %s; request that name in the pod's annotation %s", name, claim.Spec.Interface, i.Name, nad.NetworkAttachmentAnnot)
+	}
+	// Once the network allows claims, ipam-extensions creates one for each machine, also for those that have addresses.
+	if !o.Machine.IsZero() && i.HasClusterPool && len(claim.Status.IPs) == 0 {
+		blocks, err := r.Datastore.Blocks(ctx, datastore.Selector{Owner: o.Name})
+		if err != nil || slices.ContainsFunc(blocks, func(b datastore.Block) bool { return b.Reservation.Interface == i.Name }) {
+			return o, err
+		}
 	}
 	o.Name, o.Kind = kubevirt.ClaimOwner(namespace, name), ipam.OwnerIPAMClaim
 	if len(o.Addresses) > 0 || o.Machine.Standby || !i.HasClusterPool {

@@ -15,6 +15,8 @@ import (
 	"k8s.io/apimachinery/pkg/runtime/schema"
 
 	"github.com/underlay-cni/underlay/ipam/client"
+	"github.com/underlay-cni/underlay/ipam/datastore"
+	"github.com/underlay-cni/underlay/ipam/datastore/datastoretest"
 	"github.com/underlay-cni/underlay/pkg/agent/event"
 	"github.com/underlay-cni/underlay/pkg/agent/kube"
 	"github.com/underlay-cni/underlay/pkg/agent/kube/kubetest"
@@ -95,6 +97,7 @@ func TestOwner(t *testing.T) {
 		"no label":              {objects: []object{launcher.with("created-by", "other"), starting}, want: "is no launcher", refused: true},
 		"unfit network":         {objects: []object{launcher, starting}, change: func(i *client.Interface) { i.NoMachine = "set guard" }, want: "set guard", refused: true},
 		"lost MAC":              {objects: []object{launcher, starting.with("bridge", "macAddress: x, bridge")}, change: func(i *client.Interface) { i.DerivesMAC = true }, want: "capabilities", refused: true},
+		"misspelt request":      {objects: []object{launcher, starting.with("annotations: {}", `annotations: {network.kubevirt.io/addresses: '{"lan": ["192.0.2.7"]}'}`)}, want: `"lan" is not a name in spec.networks`, refused: true},
 		"unfit IPAM":            {objects: []object{target, running, migration, source}, change: func(i *client.Interface) { i.NoMigration = "use a pool" }, want: "use a pool", refused: true},
 		"target without owner":  {objects: []object{target.with("controller: true", "controller: false")}, want: "controls it", refused: true},
 		"no migration":          {objects: []object{target, running, source}, want: "not under way", refused: true},
@@ -140,7 +143,8 @@ func TestOwner(t *testing.T) {
 
 // resolverWith returns a Resolver whose API server has some objects, and the name of the first, which is a pod.
 func resolverWith(t *testing.T, objects []object) (_ *Resolver, pod string) {
-	r := &Resolver{Client: kubetest.Fake(), Events: event.NewLog(slog.New(slog.DiscardHandler), prometheus.NewRegistry())}
+	r := &Resolver{Client: kubetest.Fake(), Datastore: datastore.Client{Backend: datastoretest.NewFake()},
+		Events: event.NewLog(slog.New(slog.DiscardHandler), prometheus.NewRegistry())}
 	var first *unstructured.Unstructured
 	for _, o := range objects {
 		if o.after > 0 {

@@ -14,6 +14,7 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
 	"github.com/underlay-cni/underlay/ipam/client"
+	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/pkg/agent/event"
 	"github.com/underlay-cni/underlay/pkg/agent/kube"
 	"github.com/underlay-cni/underlay/pkg/agent/state"
@@ -27,8 +28,9 @@ const retryInterval = 500 * time.Millisecond
 // Resolver answers; see the package comment. It is safe for concurrent use.
 type Resolver struct {
 	*kube.Client
-	State  *state.Store
-	Events *event.Log
+	Datastore datastore.Client
+	State     *state.Store
+	Events    *event.Log
 	// PrimaryNetwork is the name in the datastore of the primary network of pods; "" if they have one of another project.
 	PrimaryNetwork string
 }
