@@ -186,7 +186,7 @@ func (c *Config) loadRangeSets(j configJSON, runtimeRanges [][]json.RawMessage) 
 		return err
 	}
 	if sets = append(sets, listed...); len(sets) == 0 {
-		return FieldErrorf("ipam.ranges", "is missing: set ranges, subnet or pool")
+		return FieldErrorf("ipam.ranges", "is missing: set ranges, subnet, pool or dhcp")
 	}
 	c.Pool.RangeSets, err = checkOverlaps(sets)
 	return err

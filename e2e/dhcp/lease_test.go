@@ -246,6 +246,14 @@ func TestSilentServer(t *testing.T) {
 	}
 }
 
+// TestParentWithoutCarrier: the error blames the cable, not the server.
+func TestParentWithoutCarrier(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	e2etest.IP(t, s.Namespace, "link add eth2 up type veth peer name unplugged")
+	e2etest.WantDenied(t, s.Host, "c1", s.conf(e2etest.Keys{"master": "eth2"}), e2etest.CodeTryAgain, "eth2 has no carrier")
+}
+
 // TestNAK: a container loses an address that the server refuses to renew, and the agent says so.
 func TestNAK(t *testing.T) {
 	t.Parallel()

@@ -534,3 +534,15 @@ func TestQuotaAfterOutage(t *testing.T) {
 		}
 	}
 }
+
+// TestWaitNetworkWithoutDatastore: the error does not deny an agent that runs.
+func TestWaitNetworkWithoutDatastore(t *testing.T) {
+	t.Parallel()
+	c := newClient(t)
+	l, err := net.Listen("unix", filepath.Join(c.runDir, Socket))
+	must(t, err)
+	defer l.Close()
+	if _, err := c.WaitNetwork(t.Context(), "pods", false); err == nil || !strings.Contains(err.Error(), "the agent has no datastore") {
+		t.Errorf("got %v", err)
+	}
+}

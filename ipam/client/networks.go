@@ -51,6 +51,8 @@ func (c *Client) WaitNetwork(ctx context.Context, name string, masquerade bool) 
 		}
 		reason := n.Reason
 		switch {
+		case networks == nil && c.HasAgent():
+			reason = "the agent has no datastore, or has not read it yet; see: underlayctl status"
 		case networks == nil:
 			reason = "no agent has run on this node since it started; " + agentHint
 		case !known:

@@ -1623,7 +1623,8 @@ spec:
                     type: string
                 type: object
                 x-kubernetes-validations:
-                - message: needs either pool or dhcp
+                - message: needs either the name of a pool, or dhcp with the value
+                    {}
                   rule: has(self.pool) != has(self.dhcp)
               ipvlan:
                 description: IPVlan has the settings of that type, which needs them.

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"net"
 	"net/netip"
 	"time"
 
@@ -252,5 +253,14 @@ func (e *exchange) explain(a ipam.AttachmentRecord, timeout time.Duration, err e
 	if !a.Shared.Guard && (e.link.Kind == "macvlan" || e.link.Kind == "ipvlan") {
 		hint += `; a server on this host gets the requests only with "guard": true`
 	}
+	if lacksCarrier(e.Parent) {
+		hint = e.Parent + " has no carrier: check its cable and its switch port, or name another interface"
+	}
 	return fmt.Errorf("ipam.dhcp: %w within %s: %s; %s", errSilent, timeout, asked, hint)
+}
+
+// lacksCarrier reports whether an interface of the host is known to have no carrier.
+func lacksCarrier(name string) bool {
+	l, err := net.InterfaceByName(name)
+	return err == nil && l.Flags&net.FlagRunning == 0
 }

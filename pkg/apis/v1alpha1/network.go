@@ -303,7 +303,7 @@ type Segment struct {
 
 // IPAM says where the addresses of a network come from.
 //
-// +kubebuilder:validation:XValidation:rule="has(self.pool) != has(self.dhcp)",message="needs either pool or dhcp"
+// +kubebuilder:validation:XValidation:rule="has(self.pool) != has(self.dhcp)",message="needs either the name of a pool, or dhcp with the value {}"
 type IPAM struct {
 	// Pool is the name of an IPPool: a Routed one for the types HostGW and VXLAN, else a Flat one.
 	// +optional
