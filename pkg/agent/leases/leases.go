@@ -140,7 +140,8 @@ func (t *Task) Sync(ctx context.Context, now *state.Snapshot) (out state.Status,
 	for _, a := range due {
 		t.start(ctx, a, attempts[a.Attachment])
 	}
-	t.attempts, out.Leases = attempts, &state.Leases{Machines: publish(now.Ledger.Attachments)}
+	machines := publish(&out, now.Ledger.Attachments)
+	t.attempts, out.Leases = attempts, &state.Leases{Machines: machines}
 	for name, n := range counts {
 		t.leases.WithLabelValues(name).Set(n)
 	}

@@ -12,6 +12,7 @@ import (
 	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/datastore"
 	"github.com/underlay-cni/underlay/pkg/agent/kube"
+	"github.com/underlay-cni/underlay/pkg/agent/state"
 	"github.com/underlay-cni/underlay/pkg/apis/v1alpha1"
 	"github.com/underlay-cni/underlay/pkg/guard"
 	"github.com/underlay-cni/underlay/pkg/kubevirt"
@@ -35,11 +36,16 @@ func checkActive(g *guard.Guard, index int) error {
 }
 
 // publish returns the leases of the machines among some attachments. A renewal does not change them.
-func publish(all []ipam.AttachmentRecord) (out []v1alpha1.MachineLease) {
+func publish(status *state.Status, all []ipam.AttachmentRecord) (out []v1alpha1.MachineLease) {
 	for _, a := range all {
 		l := a.Lease
-		if a.Machine.IsZero() || !l.IsBound() || len(out) == maxPublished {
+		if a.Machine.IsZero() || !l.IsBound() {
 			continue
+		}
+		if len(out) == maxPublished {
+			status.Problem("TooManyMachineLeases", fmt.Sprintf("the virtual machine %s cannot migrate: more than %d interfaces of machines on this node have a DHCP lease",
+				a.Machine.Name, maxPublished), "migrate other machines first")
+			break
 		}
 		m := v1alpha1.MachineLease{Instance: a.Machine.UID, Interface: a.Attachment.IfName, MAC: l.Client.MAC, Address: l.Address.String(),
 			Server: l.Server.String(), Seconds: int32(l.End.Sub(l.Since) / time.Second), MTU: int32(l.MTU)}
