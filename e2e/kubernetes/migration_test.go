@@ -184,8 +184,7 @@ func (c *cluster) testMigration(outside []peer, settled func(*instance)) {
 	db.boot()
 	paths, controlPaths := pathsTo(db.guest, append(clients, outside...)), pathsTo(control.guest, append(control.peers, outside...))
 	c.pingDuring(paths, func() {})
-	checkConnections := c.keepConnected(paths)
-	c.keepConnected(controlPaths) // for the same load
+	checkConnections, checkControl := c.keepConnected(paths), c.keepConnected(controlPaths)
 
 	aborted := c.pingDuring(paths, func() { db.prepare(c.nodes[1], func() {}).abort() })
 	for path, n := range aborted {
@@ -221,6 +220,7 @@ func (c *cluster) testMigration(outside []peer, settled func(*instance)) {
 	}
 	time.Sleep(time.Until(lastDEL.Add(61 * time.Second))) // the flows of a deleted interface end within a minute
 	checkConnections()
+	checkControl()
 	settled(db)
 }
 
