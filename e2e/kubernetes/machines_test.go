@@ -33,7 +33,7 @@ func (c *cluster) heldBy(owner string, n *node, g guest) {
 // createMachine creates a VirtualMachine like that of the guide.
 func (c *cluster) createMachine(name string) {
 	c.t.Helper()
-	text, err := os.ReadFile("../../conf/examples/kubevirt/db.yaml")
+	text, err := os.ReadFile("../../conf/examples/kubernetes/kubevirt/db.yaml")
 	c.must(err)
 	c.apply(strings.Replace(string(text), "name: db", "name: "+name, 1))
 }

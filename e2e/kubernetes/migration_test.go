@@ -129,7 +129,7 @@ func (b *bridged) migrate(to int) {
 // each target. From that ADD to the DEL of the source, it loses at most five pings more than a guest on Linux bridges, on each path.
 // Connections last, and an aborted migration loses nothing.
 func TestMigration(t *testing.T) {
-	lan, err := os.ReadFile("../../conf/examples/kubevirt/lan.yaml")
+	lan, err := os.ReadFile("../../conf/examples/kubernetes/kubevirt/lan.yaml")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -152,7 +152,7 @@ func TestMigration(t *testing.T) {
 				}
 			}
 			c.apply(network)
-			c.kubectl("apply", "-f", "../../conf/examples/kubevirt/db.yaml")
+			c.kubectl("apply", "-f", "../../conf/examples/kubernetes/kubevirt/db.yaml")
 			c.kubectl("wait", "--for=condition=Ready", "network/lan", "--timeout=60s")
 			c.testMigration(outside, settled)
 		})

@@ -18,6 +18,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/underlay-cni/underlay/e2e/e2etest"
+	"github.com/underlay-cni/underlay/ipam"
 	"github.com/underlay-cni/underlay/ipam/client"
 	"github.com/underlay-cni/underlay/pkg/agent/api"
 )
@@ -39,6 +40,11 @@ func TestFiles(t *testing.T) {
 	h.Pod("p1", nil)
 	e2etest.Attach(t, h.Host, "c1", e2etest.Conf(t, h.Host, e2etest.Keys{"hostAccess": true}))
 	e2etest.Attach(t, h.Host, "c2", e2etest.Conf(t, h.Host, e2etest.Keys{"guard": true}))
+	machine := ipam.AllocateRequest{Attachment: ipam.AttachmentID{Network: "lan", ContainerID: "vm", IfName: "net1"},
+		Shared: ipam.SharedResources{Guard: true}, Machine: ipam.Machine{Name: "ns/vm", UID: "1"}}
+	if _, err := e2etest.LedgerOf(h.Host).Allocate(t.Context(), machine); err != nil {
+		t.Fatal(err)
+	}
 	parent := regexp.MustCompile(`^parent-.*\.lock$`)
 	got := make(map[string]string)
 	add := func(name string, entry fs.DirEntry) error {
