@@ -71,7 +71,8 @@ func TestMachines(t *testing.T) {
 	c.heldBy("default/vm/db", n2, db.guest)
 	checkConnections()
 	c.checkClosed(paths)
-	if out := c.kubectl("get", "events", "--field-selector=type=Warning,involvedObject.name="+db.pod, "-o", "jsonpath={.items[*].message}"); out != "" {
+	const warnings = "type=Warning,reason!=FailedMount,reason!=FailedCreatePodSandBox" // a busy kubelet tries these again
+	if out := c.kubectl("get", "events", "--field-selector="+warnings+",involvedObject.name="+db.pod, "-o", "jsonpath={.items[*].message}"); out != "" {
 		t.Errorf("the target pod has the warnings %s", out)
 	}
 
@@ -94,7 +95,7 @@ func TestMachines(t *testing.T) {
 
 // checkClaims: an IPAMClaim gets its status, only its machine gets its addresses, and they are free when it is deleted.
 func (c *cluster) checkClaims() {
-	c.script(commands(c.t.(*testing.T), machinesGuide, "## Use IPAMClaims", "sh"))
+	c.script(commands(c.t, machinesGuide, "## Use IPAMClaims", "sh"))
 	c.says("allowPersistentIPs", "get", "network-attachment-definition", "lan", "-o", "jsonpath={.spec.config}")
 	c.createMachine("claimed")
 	c.createMachine("other")

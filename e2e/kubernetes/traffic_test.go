@@ -134,12 +134,20 @@ type circuit struct {
 	opened, accepted net.Conn
 }
 
+// patience is how long a connection to a port may take. One to closedPort is expected to take all of it.
+func patience(port uint16) time.Duration {
+	if port == closedPort {
+		return 3 * time.Second
+	}
+	return 30 * time.Second
+}
+
 // connect opens a circuit, with a port of the guest and one of the peer.
-func (p path) connect(guestPort, peerPort uint16, limit time.Duration) (c circuit, err error) {
+func (p path) connect(guestPort, peerPort uint16) (c circuit, err error) {
 	c.path = p
 	var l net.Listener
 	if err := p.from.Do(func() (err error) {
-		if c.opened, err = (&net.Dialer{Timeout: limit, KeepAlive: -1}).Dial("tcp", netip.AddrPortFrom(p.to, guestPort).String()); err != nil {
+		if c.opened, err = (&net.Dialer{Timeout: patience(guestPort), KeepAlive: -1}).Dial("tcp", netip.AddrPortFrom(p.to, guestPort).String()); err != nil {
 			return err
 		}
 		own := netip.AddrPortFrom(c.opened.LocalAddr().(*net.TCPAddr).AddrPort().Addr(), peerPort)
@@ -151,7 +159,7 @@ func (p path) connect(guestPort, peerPort uint16, limit time.Duration) (c circui
 	}
 	defer l.Close()
 	_, err = fmt.Fprintln(c.opened, l.Addr())
-	if err = errors.Join(err, l.(*net.TCPListener).SetDeadline(time.Now().Add(limit))); err == nil {
+	if err = errors.Join(err, l.(*net.TCPListener).SetDeadline(time.Now().Add(patience(peerPort)))); err == nil {
 		c.accepted, err = l.Accept()
 	}
 	if err != nil {
@@ -195,7 +203,7 @@ func (c *cluster) keepConnected(paths []path) (check func()) {
 		var three [3]circuit
 		for i := range three {
 			var err error
-			three[i], err = p.connect(openPort, openPort, 30*time.Second)
+			three[i], err = p.connect(openPort, openPort)
 			c.must(err)
 			c.t.Cleanup(three[i].close)
 		}
@@ -231,7 +239,7 @@ func (c *cluster) checkClosed(paths []path) {
 	for _, p := range paths {
 		all.Go(func() {
 			for ports, want := range map[[2]uint16]string{{closedPort, openPort}: "to the guest", {openPort, closedPort}: "from the guest"} {
-				circuit, err := p.connect(ports[0], ports[1], 3*time.Second)
+				circuit, err := p.connect(ports[0], ports[1])
 				circuit.close()
 				if err == nil || !strings.Contains(err.Error(), want) || !strings.Contains(err.Error(), "timeout") {
 					c.t.Errorf("%s: a connection %s that the policy does not allow: %v", p, want, err)
